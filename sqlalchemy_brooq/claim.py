@@ -407,6 +407,8 @@ class ClaimState:
     max_attempts: int = 1
     expires_at: float | None = None
     """The job's ``expires_at`` as a Unix timestamp."""
+    size: int = 0
+    """The length of the job's ``payload`` and ``meta`` as JSON text."""
     payload_rejected: bool = False
     """Whether the payload could not be converted to the handler's arguments, so that the handler was never called."""
     progress: Progress | None = None

@@ -184,9 +184,9 @@ class Snooze(Signal):
     Args:
         delay: A ``timedelta``, or a string such as ``"1h"``.
         hold: Also keep all workers from claiming other jobs for that long, as after an HTTP 429: those with the same
-            ``concurrency_key`` for ``"key"``, or all of the ``"topic"``. Jobs that are already claimed still run, and
-            `resume` ends the hold early. ``"key"`` needs ``key_rate_limit``, ``key_concurrency`` or ``fifo``; otherwise
-            only this job waits, and the worker logs a warning.
+            ``concurrency_key`` for ``"key"``, or all of the ``"topic"``. Running jobs continue, and `resume` ends the
+            hold early. ``"key"`` needs ``key_rate_limit``, ``key_concurrency`` or ``fifo``; otherwise only this job
+            waits, and the worker logs a warning.
 
     Raises:
         ValueError: *delay* is not a duration, is negative, or is longer than a century; or *hold* is invalid.

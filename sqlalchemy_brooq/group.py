@@ -95,8 +95,7 @@ class QueueGroup:
                         ready = None
                     for worker in self.workers.values():
                         worker.check_can_recover()
-                    if failure := self.lifespans.failure:
-                        raise LifecycleError(failure)
+                    self.lifespans.check()
                     signals.wait(HEALTH_CHECK_INTERVAL)
             except StartCanceled:
                 pass

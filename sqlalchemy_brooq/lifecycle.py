@@ -191,10 +191,8 @@ class QueueState:
 
     def health(self) -> Health | None:
         """Return the health of the worker; ``None`` if no worker is running."""
-        worker, lifespans = self.worker, self._lifespans
-        if worker is None:
-            return None
-        return replace(worker.health(), healthy=False) if lifespans and lifespans.failure else worker.health()
+        worker = self.worker
+        return None if worker is None else worker.health()
 
     def stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport | None:
         """Stop the worker, as `Queue.stop` describes. *schedule_exit* is as for `Worker.stop`."""
@@ -259,6 +257,7 @@ class QueueState:
             options=options,
             schedules=self.registry.schedules,
         )
+        lifespans.on_failure(worker.halt)
         worker.start(self.app_context)
         self.worker, self._loop = worker, loop
         self.metrics.workers.inc(self.config.workers)

@@ -75,12 +75,24 @@ class Lifespans:
         """The name of the lifespan that `enter` is waiting for."""
         self._run_loop = run_loop
         self._lifespans: dict[LifespanFunction, _Lifespan] = {}
+        self._failure_callbacks: list[Callable[[str], None]] = []
         forks.register_after_fork(self._detach_after_fork)
 
     @property
     def failure(self) -> str | None:
         """The message about a lifespan that has failed to start, or has ended before `leave`."""
         return next((each.failure for each in list(self._lifespans.values()) if each.failure), None)
+
+    def check(self) -> None:
+        """Raise `LifecycleError` if there is a `failure`."""
+        if failure := self.failure:
+            raise LifecycleError(failure)
+
+    def on_failure(self, callback: Callable[[str], None]) -> None:
+        """Call *callback* with the `failure` of an entered lifespan, before that cleans up. It must not block."""
+        self._failure_callbacks.append(callback)
+        if failure := self.failure:
+            callback(failure)
 
     def enter(
         self, functions: Sequence[LifespanFunction], is_canceled: Callable[[], bool] = lambda: False
@@ -100,7 +112,7 @@ class Lifespans:
         for function in functions:
             if function not in self._lifespans:
                 is_async = inspect.isasyncgenfunction(function)
-                lifespan = _AsyncLifespan(function, self.loop) if is_async else _SyncLifespan(function)
+                lifespan = _AsyncLifespan(function, self.loop, self._report) if is_async else _SyncLifespan(function)
                 own_context = context.copy()
                 own_context.run(current_lifespan.set, function)
                 lifespan.start(own_context)
@@ -124,6 +136,10 @@ class Lifespans:
                 self._leave(lifespan, max(deadline, grace_ends_at) if lifespan.has_yielded else deadline, is_forced)
         finally:
             self.loop.close(JOIN_TIMEOUT)
+
+    def _report(self, failure: str) -> None:
+        for callback in self._failure_callbacks:
+            callback(failure)
 
     def _wait_for_entry(self, lifespan: _Lifespan, is_canceled: Callable[[], bool]) -> None:
         started_at = warned_at = time.monotonic()
@@ -178,7 +194,7 @@ class _Lifespan(ABC):
         self.variables: dict[contextvars.ContextVar[Any], Any] = {}
         """The context variables that it has set before its ``yield``."""
         self.failure: str | None = None
-        """What went wrong, if it has ended before `release`."""
+        """What went wrong, if it has begun to end before `release`."""
         self.error: BaseException | None = None
         self._function = function
         self._released = threading.Event()
@@ -202,7 +218,7 @@ class _Lifespan(ABC):
 
     def _on_end(self, error: BaseException | None) -> None:
         reason = "it was canceled" if error is None else mask_secrets(format_error(error))
-        if not self._released.is_set():
+        if self.failure or not self._released.is_set():
             problem = "ended while the worker was running" if self.has_yielded else "failed to start"
             self.error, self.failure = error, f"lifespan {self.name} {problem}: {reason}"
             self._log(self.failure, error)
@@ -239,8 +255,9 @@ class _SyncLifespan(_Lifespan):
 
 
 class _AsyncLifespan(_Lifespan):
-    def __init__(self, function: LifespanFunction, loop: HandlerLoop) -> None:
+    def __init__(self, function: LifespanFunction, loop: HandlerLoop, on_failure: Callable[[str], None]) -> None:
         super().__init__(function)
+        self._on_failure = on_failure
         self._manager = contextlib.asynccontextmanager(function)()
         self._loop = loop
         self._resume = asyncio.Event()
@@ -274,7 +291,17 @@ class _AsyncLifespan(_Lifespan):
             # If a task group in the function cancels this task, the cancellation is raised at the yield.
             async with self._manager:
                 self._on_yield(before)
-                await self._resume.wait()
+                await self._wait_for_release()
         except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop
             return error
         return None
+
+    async def _wait_for_release(self) -> None:
+        try:
+            await self._resume.wait()
+        except asyncio.CancelledError:
+            # The cause is known only after the cleanup, which takes away what the handlers need, and may be slow.
+            if not self._released.is_set():
+                self.failure = f"lifespan {self.name} ended while the worker was running"
+                self._on_failure(self.failure)
+            raise

@@ -47,7 +47,7 @@ class Outcome:
     hold: Literal["key", "topic"] | None = None
     """Whether the other jobs of the key or of the topic wait for the `delay` too."""
     returned: bool = False
-    """Whether the job was prefetched, and is requeued because it did not start in time."""
+    """Whether the job was prefetched, and is given back instead of started."""
     abandoned: bool = False
     """Whether the handler has ignored a shutdown, so that the `delay` has to outlast its process."""
     next_batch: bool = False
@@ -90,7 +90,7 @@ SUCCESS: Final = Outcome(Event.DONE)
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """The outcome that makes a job pending again without counting the attempt."""
 RETURNED: Final = replace(RELEASED, returned=True)
-"""The outcome of a prefetched job that did not start in time."""
+"""The outcome of a prefetched job that is given back instead of started."""
 NEXT_BATCH: Final = Outcome(Event.REQUEUED, next_batch=True)
 """The outcome of a batch that more rows may follow."""
 JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")

@@ -302,7 +302,7 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
 def pause(session: SessionLike, topic: TopicLike, *, by: str | None = None, reason: str | None = None) -> bool:
     """Stop all workers from claiming jobs of *topic*, once the transaction of *session* commits.
 
-    Jobs that are already claimed still run, and enqueuing continues. The pause lasts until `resume`.
+    Running jobs and enqueuing continue. The pause lasts until `resume`.
 
     Args:
         session: As for `enqueue`.

@@ -222,7 +222,7 @@ def worker_factory(
             try:
                 context = lifespans.enter(functions)
                 # The handlers inherit the context in which the worker is created.
-                yield lambda hook: context.run(InlineWorker, queue, shared, run, hook, topics)
+                yield lambda hook: context.run(InlineWorker, queue, shared, run, hook, topics, lifespans.check)
             finally:
                 lifespans.leave(time.monotonic() + queue.config.shutdown_grace.total_seconds())
 

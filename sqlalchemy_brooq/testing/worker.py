@@ -113,7 +113,9 @@ class InlineWorker:
         run_coroutine: Callable[[Any], None],
         hook: AttemptHook,
         topics: Collection[str] | None = None,
+        check_lifespans: Callable[[], None] = lambda: None,
     ) -> None:
+        self._check_lifespans = check_lifespans
         self.engine = sync_engine(queue_state(queue).database.engine)
         self.shared = shared
         self._queue = queue
@@ -258,6 +260,7 @@ class InlineWorker:
 
     def _run_next(self) -> bool:
         """Claim a job and run it. Return whether there was one."""
+        self._check_lifespans()
         self._resolve()
         if not (self._executor.claimed or len(self.tracker.outcomes)):
             self._planner.request_job()
@@ -273,7 +276,7 @@ class InlineWorker:
 
     def _run_attempt(self, attempt: Attempt) -> None:
         depth = self.shared.depth()
-        attempt.start_by = math.inf  # in a test, only advance() makes time pass
+        attempt.start_by = attempt.lease_end = math.inf  # in a test, only advance() makes time pass
         attempt.start()
         with suppress(WorkerCrashed), self._hook(self, attempt):
             if (start := self._executor.run_inline(attempt)) is not None:

@@ -126,10 +126,10 @@ class Attempt:
             self.start_by = self.lease_end + (state.expires_at - state.locked_until.timestamp())
 
     def start(self) -> bool:
-        """Mark the attempt as running. Return False if it was concluded or expired while waiting for a slot."""
+        """Mark the attempt as running. Return False if it was concluded or expired, or may have lost its lease."""
         with _lock:
             now = time.monotonic()
-            if self._concluded or now >= self.start_by:
+            if self._concluded or now >= self.start_by or now >= self.lease_end:
                 return False
             self.stage = Stage.RUNNING
             self.started_at = now
@@ -279,6 +279,11 @@ class Attempt:
         """Note that there is no connection to abort."""
         with _lock:
             self._handler_connection = self._watched_connection = None
+
+    @property
+    def uses_connection(self) -> bool:
+        """Whether application code is running in the attempt's transaction."""
+        return self._handler_connection is not None
 
     @property
     def awaits_database(self) -> bool:

@@ -89,6 +89,7 @@ class Dispatcher(Service):
                 self._planner.poll(self._store, now)
                 now = time.monotonic()
             batch = self._tracker.outcomes.take(now)
+            self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
             # An orphan search waits for claims in progress, so start no new one while it is due.
             request = None if self._orphans.is_due(now) else self._planner.take(now)
             if batch or request:
@@ -340,9 +341,9 @@ def _dispatcher_name(number: int) -> str:
 
 
 def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
-    """Return whether a claim in the same statement would still count these jobs against a limit, or miss a hold."""
+    """Return whether a claim in the same statement would count these jobs against a limit, or miss a hold or return."""
     needs_lock = request.limited is not None and request.limited.needs_lock
-    return needs_lock or any(outcome_of(attempt).hold for attempt in batch)
+    return needs_lock or any(outcome.hold or outcome.returned for outcome in map(outcome_of, batch))
 
 
 def _simplify_outcome(attempt: Attempt) -> Outcome:

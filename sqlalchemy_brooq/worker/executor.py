@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 from sqlalchemy_brooq.errors import Shutdown
@@ -73,7 +74,9 @@ class Executor:
         self._running: dict[Attempt, None] = {}
         # Async attempts that have a slot, but that the event loop has not reached. Whoever pops one takes care of it.
         self._unstarted: dict[Attempt, bool] = {}
+        self._holding: list[Attempt] = []  # their outcomes hold a topic, and may not be written yet
         self._admitting = True
+        self._halted = False
         self._forced = False
         self._should_linger = False
         self._loop_failed = False
@@ -90,8 +93,8 @@ class Executor:
 
     @property
     def healthy(self) -> bool:
-        """Whether async handlers can still run."""
-        return not self._loop_failed and self._loop.alive
+        """Whether all handlers can still run."""
+        return not (self._halted or self._loop_failed) and self._loop.alive
 
     def free(self, prefetch: int = 0) -> int:
         """Return how many more attempts can be submitted, if *prefetch* of them may wait for a slot."""
@@ -119,14 +122,18 @@ class Executor:
         return [attempt for attempt in self.running() if attempt not in self._unstarted]
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
-        """Run newly claimed attempts as soon as slots are free."""
+        """Run newly claimed attempts as soon as slots are free, or return those that must not wait or start."""
         now = time.monotonic()
         for attempt in attempts:
             attempt.submitted_at = now
+            self.prefetch.observe(attempt)
         with self._condition:
-            self.quota -= len(attempts)
-            self._waiting.extend(attempts)
+            accepted = self._accept(attempts)
+            self.quota -= len(accepted)
+            self._waiting.extend(accepted)
             admitted = self._admit()
+        for attempt in attempts[len(accepted) :]:
+            self._tracker.release(attempt, RETURNED)
         self._launch(admitted)
 
     def linger(self) -> None:
@@ -160,6 +167,15 @@ class Executor:
         """Start no more attempts. They keep waiting until `requeue_waiting` is called."""
         with self._condition:
             self._admitting = False
+
+    def halt(self, cause: Shutdown) -> None:
+        """Call no further handler, not even of an attempt that has a slot, and requeue the jobs. Running ones go on."""
+        with self._condition:
+            self._admitting, self._halted = False, True
+        self.requeue_waiting()
+        for attempt in self.running():
+            if attempt.give_up_if_connecting(cause):
+                self._tracker.settle(attempt, RELEASED)
 
     def prepare_for_kill(self) -> None:
         """Start no more attempts, and let `drain` ignore handlers whose outcome was decided without them."""
@@ -242,6 +258,18 @@ class Executor:
             attempt.given_up and (attempt.connecting or not self._waits_for_given_up) for attempt in self._running
         )
 
+    def _accept(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
+        """Return the first of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
+        if self._halted:
+            return ()
+        self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
+        if held := {attempt.handler.topic for attempt in self._holding}:  # the claim has not seen these holds
+            attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
+        if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
+            return attempts
+        # Even one that could have a slot is returned: it might kill the process before the others are written back.
+        return list(takewhile(self.prefetch.may_wait, attempts))
+
     def _admit(self) -> list[Attempt]:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
         admitted: list[Attempt] = []
@@ -251,6 +279,8 @@ class Executor:
                 self._running[attempt] = None
                 self._reporter.handler_started(attempt.claim)
                 admitted.append(attempt)
+            elif time.monotonic() < attempt.start_by:  # the watchdog cancels an expired job
+                self._tracker.release(attempt)  # a late renewal could otherwise keep it claimed forever
         return admitted
 
     def _launch(self, attempts: Sequence[Attempt]) -> None:
@@ -269,7 +299,7 @@ class Executor:
                 self._requeue_if_unstarted(async_attempts)
         for index, attempt in enumerate(sync_attempts):
             try:
-                self._threads.submit(partial(self._run_sync, attempt))
+                self._threads.submit(partial(self._run_launched, attempt))
             except RuntimeError:
                 self._requeue(sync_attempts[index:])
                 raise
@@ -299,6 +329,8 @@ class Executor:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
             attempt.conclude()
             self._tracker.fail(attempt, RuntimeError("internal error while recording the outcome; see the log"))
+        if attempt.outcome is not None and attempt.outcome.hold == "topic":
+            self._hold_topic(attempt)
         self._check_memory()
         with self._condition:
             self._running.pop(attempt, None)
@@ -314,6 +346,12 @@ class Executor:
             self._tracker.outcomes.wake_dispatcher()
         return admitted
 
+    def _hold_topic(self, attempt: Attempt) -> None:
+        with self._condition:
+            self._holding.append(attempt)
+        self.prefetch.end_streak()
+        self.return_waiting([attempt.handler.topic])
+
     def _check_memory(self) -> None:
         # A timer would miss a quick succession of jobs, and would replace processes that have run none.
         if not self._max_memory:
@@ -325,6 +363,18 @@ class Executor:
 
     def _finish(self, attempt: Attempt) -> None:
         self._launch(self._free_slot(attempt))
+
+    def _release_if_too_late(self, attempt: Attempt) -> bool:
+        """Free the slot of an attempt that must no longer start, now that a thread or the event loop has reached it."""
+        is_too_late = self._halted or attempt.given_up or time.monotonic() >= attempt.lease_end
+        if is_too_late:
+            self._tracker.release(attempt)
+            self._finish(attempt)
+        return is_too_late
+
+    def _run_launched(self, attempt: Attempt) -> None:
+        if not self._release_if_too_late(attempt):
+            self._run_sync(attempt)
 
     def _run_sync(self, attempt: Attempt | None) -> None:
         """Run *attempt*, then its successors in the same slot, which is faster than switching threads."""
@@ -354,7 +404,7 @@ class Executor:
 
     async def _run_async(self, attempt: Attempt) -> None:
         attempt.started_at = time.monotonic()  # waiting for the loop does not count towards the timeouts
-        if self._unstarted.pop(attempt, False):
+        if self._unstarted.pop(attempt, False) and not self._release_if_too_late(attempt):
             await self._runner.run_async(attempt, self._finish)
         else:
             attempt.detach_task()

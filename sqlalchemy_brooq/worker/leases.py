@@ -33,6 +33,8 @@ WATCHDOG_BUSY_INTERVAL: Final = 0.05
 """The longest time between two checks while handlers are running, in seconds."""
 WATCHDOG_MIN_INTERVAL: Final = 0.005
 """The shortest time between two checks, in seconds. A timeout may fire this much late."""
+TRANSACTION_CHECK_INTERVAL: Final = 1.0
+"""Seconds between the checks whether a long transaction can still commit, and that its handler has to end it if not."""
 REACTION_TIME: Final = 0.5
 """Seconds that an interrupted handler has to stop before its process is killed, even if both timeouts are equal."""
 
@@ -55,7 +57,7 @@ class Heartbeat(Service):
         attempts = sorted(self._tracker.all(), key=lock_order)
         delay = self._renew_at - time.monotonic()
         if delay > 0:
-            # Woken by a cancellation. Renewing every time would cause many writes during a bulk cancel.
+            # Woken by a cancellation or the watchdog. Renewing every time would cause many writes.
             if attempts:
                 self._check_leases(attempts)
             return delay
@@ -187,6 +189,7 @@ class Watchdog(Service):
         config: The queue's settings.
         handlers: The handlers by topic.
         autostop: Kills the process, if time limits are hard.
+        check_leases: Has the heartbeat look for lost leases.
     """
 
     name = "watchdog"
@@ -200,8 +203,11 @@ class Watchdog(Service):
         config: Config,
         handlers: Mapping[str, Handler],
         autostop: AutoStop,
+        check_leases: Callable[[], None],
     ) -> None:
         super().__init__()
+        self._check_leases = check_leases
+        self._check_leases_at = 0.0
         self._autostop = autostop
         self._tracker = tracker
         self._executor = executor
@@ -232,6 +238,7 @@ class Watchdog(Service):
                 attempt.abort_if_stalled(self._lease)
             else:
                 delay = min(delay, self._check_timeouts(attempt, now - attempt.started_at))
+                self._check_transaction(attempt, now)
                 self._check_hung(attempt, now)
         require_native_threads(LifecycleError)  # a handler may import a module that applies the patch
         return max(delay, WATCHDOG_MIN_INTERVAL)
@@ -260,6 +267,18 @@ class Watchdog(Service):
             attempt.disconnect()  # the retry may need its locks
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
+
+    def _check_transaction(self, attempt: Attempt, now: float) -> None:
+        """End a transaction that can no longer commit, because the application may be waiting for its locks."""
+        if not attempt.uses_connection:
+            return
+        if attempt.given_up:
+            if attempt.interrupted_at is not None and now - attempt.interrupted_at >= TRANSACTION_CHECK_INTERVAL:
+                attempt.disconnect()
+        elif now >= max(attempt.started_at + TRANSACTION_CHECK_INTERVAL, self._check_leases_at):
+            # No notification tells of a change by plain SQL, or of any cancel if the worker polls.
+            self._check_leases_at = now + TRANSACTION_CHECK_INTERVAL
+            self._check_leases()
 
     def _time_out_connecting(self, attempt: Attempt, elapsed: float) -> None:
         claim, options = attempt.claim, attempt.handler.options

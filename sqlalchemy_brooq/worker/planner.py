@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, Overrides, repeat_at
-from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, RoundRobin, limited_request
+from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, RoundRobin, limited_request, to_cursor
 from sqlalchemy_brooq.worker.search import FAST_POLL_WINDOW, Search, SearchSchedule
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, JobStore, SearchResult, min_batch_size
 
@@ -96,6 +96,8 @@ class ClaimPlanner:
                 return None
             plan = self._plan(now)
             topic = self._next_limited(plan)
+            if topic is not None and topic.due_at <= now:  # it needs a free slot, so it waits for every prefetched job
+                self._executor.prefetch.end_streak()
             if topic is not None and self._limited_due_at(topic, plan, now) <= now:
                 # Its jobs must start at once. If others were claimed meanwhile, no slot might ever be free.
                 request = self._request_limited(topic)
@@ -169,6 +171,14 @@ class ClaimPlanner:
                 self._searches.notify(served, now)
                 self._limited.notify(served, now + FAST_POLL_WINDOW)
 
+    def rewind(self, claims: Iterable[Claim]) -> None:
+        """Let the next claim find jobs that are being returned, so that they keep their place in the order."""
+        with self._condition:
+            for claim in claims:
+                if claim.topic not in self._limited:
+                    cursor = to_cursor(claim.available_at, claim.id)
+                    self._round_robin.update({Backlog(claim.priority, claim.topic): cursor}, complete=False)
+
     def search_now(self) -> None:
         """Make the next search due immediately."""
         with self._condition:
@@ -220,6 +230,10 @@ class ClaimPlanner:
 
     def _record_search(self, search: Search, result: SearchResult, now: float) -> None:
         self._searches.finish(search, result, now)
+        if not self._round_robin.backlogs():  # new jobs may be the slow ones that another worker has returned
+            self._executor.prefetch.end_streak()
+        if result.paused:
+            self._executor.return_waiting(result.paused)
         self._follow(result.overrides)
         topics = {backlog.topic for backlog in result.backlogs}
         complete = search.since is None

@@ -94,7 +94,7 @@ class SearchResult(NamedTuple):
     backlogs: Mapping[Backlog, Cursor]
     """The first ready job of each topic and priority, except those of paused and held topics."""
     paused: Collection[str]
-    """The paused and held topics that have a ready job."""
+    """The paused and held topics, with or without a ready job."""
     as_of: datetime
     """When the search began, on the database's clock."""
     seconds: float
@@ -225,12 +225,10 @@ class JobStore:
     def search(self, topics: Collection[str], since: datetime | None = None) -> SearchResult:
         """Find out which of *topics* have ready jobs. With *since*, ignore the jobs that became ready before it."""
         [row] = self.execute(SEARCH, topics=topics, since=since, skip=self._rejected_jobs())
-        *arrays, override_rows, as_of, seconds, hold_ends_in = row
-        backlogs, paused = {}, set()
-        for priority, topic, is_paused, available_at, job_id in zip(*(each or () for each in arrays), strict=True):
-            if is_paused:
-                paused.add(topic)
-            else:
+        *arrays, paused_topics, override_rows, as_of, seconds, hold_ends_in = row
+        backlogs, paused = {}, set(paused_topics)
+        for priority, topic, available_at, job_id in zip(*(each or () for each in arrays), strict=True):
+            if topic not in paused:
                 backlogs[Backlog(priority, topic)] = to_cursor(available_at, job_id)
         overrides = {
             topic: {"rate_limit": rate, "global_concurrency": concurrency and int(concurrency)}
@@ -419,10 +417,9 @@ class JobStore:
             except Exception as caught:  # noqa: BLE001 - the application may supply the decoder
                 error = caught
             claim = Claim(id_, topic, payload, attempt, requeues, priority, created, available, claimed, worker, until)
-            if meta is not None:
-                claim_state(claim).meta = meta
-            if expiry is not None:
-                claim_state(claim).expires_at = expiry
+            state = claim_state(claim)
+            state.meta, state.expires_at = meta, expiry
+            state.size = len(text) + len(meta or "")
             claims.append(claim)
             if error is not None:
                 errors[claim] = error

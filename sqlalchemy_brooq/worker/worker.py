@@ -160,7 +160,7 @@ class Worker:
             dispatchers.append(Dispatcher(number, self._store(name), group, connections.get(name)))
         heartbeat = Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease)
         return [
-            Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop),
+            Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop, heartbeat.wake),
             self._loop_monitor,
             heartbeat,
             Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),
@@ -234,6 +234,10 @@ class Worker:
         self._log(LogEvent.WORKER_STOPPED, f"has stopped{summary}")
         return report
 
+    def halt(self, reason: str) -> None:
+        """Start no more jobs, and become unhealthy. Unlike `stop`, this does not block."""
+        self._executor.halt(Shutdown(reason))
+
     def force_stop(self) -> None:
         """Cut short the grace period of a `stop` in progress."""
         self._executor.force_stop()
@@ -287,7 +291,8 @@ class Worker:
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         rejected = self._resolver.rejected_hooks()
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo, "rejected_hooks": rejected}
-        (left,) = self._shared.fetch_all(jobs_left(), parameters)
+        first_delay = self._config.lease.total_seconds()
+        (left,) = self._shared.fetch_all(jobs_left(), {**parameters, "first_delay": first_delay})
         if left.overdue:
             self._services[Reaper.name].wake()
         if left.resolvable:

@@ -288,6 +288,46 @@ def test_failed_background_task_stops_the_worker(queue: brooq.Queue, gate: threa
         queue.run(ready=gate.set)
 
 
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_job_starts_once_a_lifespan_is_ending(
+    engine: Engine, make_queue: MakeQueue, gate: threading.Event, kind: str
+) -> None:
+    queue = make_queue(engine, workers=1, prefetch=3)
+    started, is_closing = threading.Event(), threading.Event()
+
+    async def crash() -> None:
+        await asyncio.to_thread(started.wait, WAIT_TIMEOUT)
+        raise KeyError
+
+    @queue.lifespan
+    async def client() -> AsyncIterator[None]:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(crash())
+                yield
+        finally:
+            is_closing.set()
+            await asyncio.to_thread(gate.wait, WAIT_TIMEOUT)
+
+    def work() -> None:
+        started.set()
+        is_closing.wait(WAIT_TIMEOUT)
+
+    async def awork() -> None:
+        await asyncio.to_thread(work)
+
+    queue.task("t")(work if kind == "sync" else awork)
+    add_jobs(engine, *(brooq.Job("t") for _ in range(10)))
+    queue.start()
+
+    assert is_closing.wait(WAIT_TIMEOUT)
+    eventually(lambda: "processing" not in count_by_state(engine))
+    assert count_by_state(engine) == {"done": 1, "pending": 9}
+    assert (health := queue.health()) is not None
+    assert not health.healthy
+    gate.set()
+
+
 def test_close_after_the_loop_has_ended(queue: brooq.Queue) -> None:
     events = []
 

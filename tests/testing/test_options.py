@@ -106,6 +106,36 @@ def test_async_forms(database_url: URL) -> None:
     assert events == EXPECTED
 
 
+def test_drain_stops_when_a_lifespan_has_ended(engine: Engine, session: Session) -> None:
+    queue = brooq.Queue(engine)
+    started, closed = asyncio.Event(), asyncio.Event()
+
+    async def crash() -> None:
+        await started.wait()
+        raise KeyError
+
+    @queue.lifespan
+    async def client() -> AsyncIterator[None]:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(crash())
+                yield
+        finally:
+            closed.set()
+
+    @queue.task
+    async def fetch() -> None:
+        started.set()
+        await closed.wait()
+
+    session.add_all([fetch.job(), second := fetch.job()])
+
+    with pytest.raises(brooq.LifecycleError, match="client ended"):
+        testing.drain(session, queue, lifespan=True)
+
+    assert second.state == "pending"
+
+
 def test_lifespans_are_left_after_an_error(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     events = add_lifespans(queue)

@@ -157,6 +157,38 @@ def test_query_of_abandoned_task_ends(make_queue: MakeQueue, engine: Engine, dri
     application.dispose()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("waits_for", ["lock", "python"])
+@pytest.mark.parametrize("cause", ["cancel", "DELETE FROM job", "UPDATE job SET locked_until = now() - interval '1s'"])
+def test_transaction_that_cannot_commit_releases_its_locks(
+    make_queue: MakeQueue, engine: Engine, cause: str, waits_for: str
+) -> None:
+    create_probe_table(engine)
+    queue = make_queue(engine, lease="1h", reaper_period="1h")
+    has_lock, release = threading.Event(), threading.Event()
+
+    @queue.task(transactional=True)
+    def report(session: Session) -> None:
+        session.execute(text("SELECT pg_advisory_xact_lock(1)"))
+        has_lock.set()
+        if waits_for == "lock":
+            session.execute(text("LOCK TABLE probe"))
+        release.wait(WAIT_TIMEOUT)
+
+    (job_id,) = add_jobs(engine, report.job())
+    with queue, locked(engine, "probe") as holder:
+        assert has_lock.wait(WAIT_TIMEOUT)
+
+        if cause == "cancel":
+            queue.cancel(job_id)
+        else:
+            with engine.begin() as connection:
+                connection.execute(text(cause))
+
+        eventually(lambda: holder.scalar(text("SELECT pg_try_advisory_xact_lock(1)")), timeout=20)
+        release.set()
+
+
 APPLICATION = """
 import sqlalchemy_brooq as brooq
 from sqlalchemy import text

@@ -208,6 +208,14 @@ def test_burst_waits_for_a_locked_job(engine: Engine, session: Session, topic: s
     assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})
 
 
+def test_burst_waits_for_the_delay_of_a_requeue(engine: Engine) -> None:
+    ids = add(engine, Job("mail.send", delay="1s"), Job("ordered", delay="1s"), Job("mail.bulk", delay="1d"))
+    execute(engine, "UPDATE job SET attempts = 2, requeues = 2")
+
+    assert burst(engine).code == 0
+    assert states(engine, ids) == ["done", "done", "pending"]
+
+
 def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
     add(engine, Job("mail.send"))
     lease = "locked_by = 'gone', claimed_at = now(), locked_until = now() + interval '0.8s'"

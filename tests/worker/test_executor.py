@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from datetime import UTC, datetime
 from typing import Any, cast
@@ -133,7 +134,7 @@ def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=Prefetch(3000))
     handler = Handler("t", unreachable_handler, HandlerOptions().resolve(Config()), is_async=True)
     claims = [Claim(new_id(), "t", None, 1, 0, 0, NOW, NOW, NOW, "w", NOW) for _ in range(3000)]
-    attempts = [Attempt(claim, handler, 0.0) for claim in claims]
+    attempts = [Attempt(claim, handler, math.inf) for claim in claims]
 
     executor.submit(attempts)
 

@@ -154,6 +154,7 @@ class Simulation:
         monkeypatch.setattr(planner_module, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr("sqlalchemy_brooq.worker.search.random", random.Random(0))
         self.executor = executor = SimpleNamespace(slots=10, free=lambda _: 10, prefetch=Prefetch(), running=tuple)
+        executor.return_waiting = lambda _: None
         self.planners = [ClaimPlanner(["t"], LimitedTopics(), cast(Any, executor), 1.0) for _ in range(workers)]
         self.statements = self.full_searches = 0
         self.latencies: list[float] = []

@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from itertools import pairwise
+from statistics import median
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -12,11 +14,14 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.prefetch import AutoPrefetch
+from sqlalchemy_brooq.testing import fake_claim
+from sqlalchemy_brooq.worker.leases import Heartbeat, Reaper, Watchdog
+from sqlalchemy_brooq.worker.prefetch import MAX_JOBS, STREAK_PER_JOB, AutoPrefetch
 from sqlalchemy_brooq.worker.roundrobin import START, Backlog, RoundRobin
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements, capture_statements
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.rows import insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT, assert_faster, eventually
 
 SLOTS: Final = 2
 QUICK_JOBS: Final = 50
@@ -32,9 +37,9 @@ def release(make_queue: MakeQueue) -> Iterator[threading.Event]:
 
 @pytest.fixture
 def always_quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Lets the jobs of `run_jobs` count as quick, however long a busy machine takes for them."""
-    record = AutoPrefetch.record
-    monkeypatch.setattr(AutoPrefetch, "record", lambda self, attempt, _seconds: record(self, attempt, 0.001))
+    """Lets all jobs count as quick and wait for a slot, however long a busy machine takes, until ``undo``."""
+    monkeypatch.setattr(AutoPrefetch, "max_wait", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.prefetch.TARGET_WAIT", 3_600)
 
 
 def create_worker(
@@ -61,8 +66,14 @@ def run_jobs(engine: Engine, count: int = QUICK_JOBS, **arguments: Any) -> None:
         connection.execute(text("DELETE FROM job"))
 
 
-def add_blocking_jobs(engine: Engine, count: int, topic: str = "t") -> None:
-    add_jobs(engine, *(brooq.Job(topic, {"block": True}) for _ in range(count)))
+def add_blocking_jobs(engine: Engine, count: int, topic: str = "t", after_quick: int = QUICK_JOBS) -> None:
+    """Add a backlog that turns slow after some quick jobs of ``t``."""
+    quick = [brooq.Job("t") for _ in range(after_quick)]
+    add_jobs(engine, *quick, *(brooq.Job(topic, {"block": True}) for _ in range(count)))
+
+
+def processing(engine: Engine) -> int:
+    return count_by_state(engine).get("processing", 0)
 
 
 def waiting_jobs(engine: Engine) -> list[Any]:
@@ -98,16 +109,17 @@ def test_quick_jobs_are_claimed_in_batches(
 def test_one_slower_topic_does_not_end_prefetching() -> None:
     prefetch = AutoPrefetch(SLOTS)
     run_times = {"slower": 0.03, **{f"t{number}": 0.0002 for number in range(199)}}
-    for topic, seconds in run_times.items():
+    for topic, seconds in list(run_times.items()) * STREAK_PER_JOB:
         handler = SimpleNamespace(topic=topic, options=SimpleNamespace(max_requeues=None))
-        prefetch.record(cast(Any, SimpleNamespace(handler=handler)), seconds)
+        with fake_claim(topic=topic) as claim:
+            prefetch.record(cast(Any, SimpleNamespace(handler=handler, claim=claim)), seconds)
     round_robin = RoundRobin()
     round_robin.update({Backlog(0, topic): START for topic in run_times}, complete=True)
 
     backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
 
     request = round_robin.request(count, backlogs, equal_shares=prefetch.equal_shares)
-    assert count > 100
+    assert count == MAX_JOBS
     assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
 
 
@@ -116,9 +128,9 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     ("options", "topic", "history"),
     [
         pytest.param({}, "other", {}, id="unknown"),
-        pytest.param({}, "t", {"count": 2, "seconds": 0.1}, id="slow"),
+        pytest.param({}, "t", {"seconds": 0.1}, id="slow"),
         pytest.param({"max_requeues": 3}, "t", {}, id="max_requeues"),
-        pytest.param({"global_concurrency": 100}, "t", {"count": 10}, id="global_concurrency"),
+        pytest.param({"global_concurrency": 100}, "t", {}, id="global_concurrency"),
         pytest.param({"local_concurrency": 100}, "t", {}, id="local_concurrency"),
         pytest.param({"prefetch": 0}, "t", {}, id="off"),
     ],
@@ -126,10 +138,14 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
 def test_nothing_is_claimed_ahead(
     engine: Engine, make_queue: MakeQueue, release: threading.Event, options: Any, topic: str, history: Any
 ) -> None:
+    add_jobs(engine, *(brooq.Job("t", history) for _ in range(QUICK_JOBS)))
+    if topic == "t":
+        add_blocking_jobs(engine, 10, after_quick=0)
     create_worker(engine, make_queue, release, **options).start()
-    run_jobs(engine, **history)
+    eventually(lambda: count_by_state(engine).get("done") == QUICK_JOBS)
 
-    add_blocking_jobs(engine, 10, topic)
+    if topic != "t":
+        add_blocking_jobs(engine, 10, topic, after_quick=0)
 
     eventually(lambda: count_by_state(engine).get("processing", 0) >= SLOTS)
     await_statements(engine, "requeue_limit", 2)
@@ -138,46 +154,43 @@ def test_nothing_is_claimed_ahead(
 
 @pytest.mark.usefixtures("always_quick")
 def test_jobs_that_do_not_start_are_returned_unchanged(
-    engine: Engine, make_queue: MakeQueue, release: threading.Event
+    engine: Engine, make_queue: MakeQueue, release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = create_worker(engine, make_queue, release)
-    queue.start()
-    run_jobs(engine)
-
     add_blocking_jobs(engine, 5)
+    queue.start()
+    eventually(lambda: count_by_state(engine) == {"done": QUICK_JOBS, "processing": 5})
+
+    monkeypatch.undo()
 
     eventually(lambda: waiting_jobs(engine) == [(0, 0, True, True)] * (5 - SLOTS))
     await_statements(engine, "requeue_limit", 2)
-    assert count_by_state(engine) == {"processing": SLOTS, "pending": 5 - SLOTS}
+    assert count_by_state(engine) == {"done": QUICK_JOBS, "processing": SLOTS, "pending": 5 - SLOTS}
     assert queue.metrics.requeued.labels("t", "prefetched")._value.get() == 5 - SLOTS
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("always_quick")
 def test_idle_worker_takes_over_when_topic_turns_slow(
-    engine: Engine, make_queue: MakeQueue, release: threading.Event
+    engine: Engine, make_queue: MakeQueue, release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create_worker(engine, make_queue, release).start()
-    run_jobs(engine)
     add_blocking_jobs(engine, 5)
-    eventually(lambda: count_by_state(engine).get("processing", 0) > SLOTS)
+    eventually(lambda: count_by_state(engine) == {"done": QUICK_JOBS, "processing": 5})
 
     idle = create_worker(engine, make_queue, release, workers=10)
     idle.start()
+    monkeypatch.undo()
 
     eventually(lambda: getattr(idle.health(), "busy", 0) == 5 - SLOTS)
 
 
 @pytest.mark.usefixtures("always_quick")
-def test_stop_requeues_what_has_not_started(
-    engine: Engine, make_queue: MakeQueue, release: threading.Event, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.prefetch.AutoPrefetch.max_wait", 3_600)
+def test_stop_requeues_what_has_not_started(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> None:
     queue = create_worker(engine, make_queue, release)
     queue.start()
-    run_jobs(engine)
     add_blocking_jobs(engine, 5)
-    eventually(lambda: count_by_state(engine) == {"processing": 5})
+    eventually(lambda: count_by_state(engine) == {"done": QUICK_JOBS, "processing": 5})
     eventually(lambda: (health := queue.health()) and health.busy == SLOTS)
 
     stopping = threading.Thread(target=queue.stop)
@@ -225,3 +238,157 @@ def test_locked_urgent_job_starves_no_lower_priority(
         add_jobs(engine, *(brooq.Job("other") for _ in range(5)))
 
         eventually(lambda: count_by_state(engine).get("done") == 5)
+
+
+@pytest.mark.usefixtures("always_quick")
+@pytest.mark.parametrize(
+    "change",
+    ["requeues = 1", "expires_at = now() + interval '1h'", "payload = jsonb_build_array(repeat('x', 100000))"],
+    ids=["requeued", "expiring", "large"],
+)
+def test_unusual_jobs_do_not_wait_for_a_slot(engine: Engine, make_queue: MakeQueue, change: str) -> None:
+    jobs = add_jobs(engine, *(brooq.Job("t") for _ in range(QUICK_JOBS + 6)))
+    unusual = jobs[QUICK_JOBS:]
+    with engine.begin() as connection:
+        connection.execute(text(f"UPDATE job SET {change} WHERE id = ANY(:ids)"), {"ids": unusual})
+    queue = make_queue(engine, workers=1)
+    order, claimed_beside = [], []
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> None:
+        order.append(claim.id)
+        if claim.id in unusual:
+            others = text("SELECT count(*) FROM job WHERE state = 'processing' AND id > :id")
+            with engine.connect() as connection:
+                claimed_beside.append(connection.scalar(others, {"id": claim.id}))
+
+    with queue:
+        eventually(all_settled(engine))
+
+    assert claimed_beside == [0] * len(unusual)
+    assert order == jobs
+
+
+@pytest.mark.usefixtures("always_quick")
+def test_idle_worker_claims_only_for_its_slots(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> None:
+    create_worker(engine, make_queue, release).start()
+    run_jobs(engine)
+
+    add_blocking_jobs(engine, 10, after_quick=0)
+
+    assert eventually(lambda: processing(engine)) == SLOTS
+
+
+@pytest.mark.usefixtures("always_quick")
+@pytest.mark.parametrize("prefetch", ["auto", 10])
+def test_hold_returns_the_jobs_of_its_topic(engine: Engine, make_queue: MakeQueue, prefetch: Any) -> None:
+    queue = make_queue(engine, workers=1, prefetch=prefetch)
+    calls = []
+
+    @queue.task
+    def call(is_refused: bool) -> None:
+        if is_refused:
+            calls.append(None)
+            eventually(lambda: count_by_state(engine).keys() == {"done", "processing"})
+            raise brooq.Snooze("1h", hold="topic")
+
+    add_jobs(engine, *(call.job(number >= QUICK_JOBS) for number in range(QUICK_JOBS + 3)))
+    with queue:
+        eventually(lambda: count_by_state(engine) == {"done": QUICK_JOBS, "pending": 3})
+
+    assert len(calls) == 1
+
+
+def test_hold_returns_the_jobs_of_a_claim_in_progress(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, workers=2)
+    is_claimed = threading.Event()
+    calls: list[None] = []
+
+    @queue.task
+    def call() -> None:
+        calls.append(None)
+        is_claimed.wait(WAIT_TIMEOUT)
+        raise brooq.Snooze("1h", hold="topic")
+
+    @event.listens_for(engine, "after_cursor_execute")
+    def delay_response(_connection: Any, cursor: Any, statement: str, *_: Any) -> None:
+        if calls and "(want)s" in statement and cursor.rowcount and not is_claimed.is_set():
+            is_claimed.set()
+            eventually(lambda: (health := queue.health()) and not health.busy)
+
+    add_jobs(engine, call.job())
+    with queue:
+        eventually(lambda: calls)
+        add_jobs(engine, call.job())
+        assert is_claimed.wait(WAIT_TIMEOUT)
+        eventually(lambda: count_by_state(engine) == {"pending": 2})
+
+    assert len(calls) == 1
+
+
+@pytest.mark.parametrize(
+    "row", ["brooq_pause (topic) VALUES ('t')", "brooq_hold VALUES ('t', now() + interval '1h')"], ids=["pause", "hold"]
+)
+def test_jobs_of_a_stopped_topic_are_returned(
+    engine: Engine, make_queue: MakeQueue, release: threading.Event, row: str
+) -> None:
+    queue = make_queue(engine, workers=1, prefetch=10)
+    queue.register("t", lambda _: release.wait(WAIT_TIMEOUT))
+    add_jobs(engine, *(brooq.Job("t") for _ in range(3)))
+    queue.start()
+    eventually(lambda: processing(engine) == 3)
+
+    with engine.begin() as connection:
+        connection.execute(text(f"INSERT INTO {row}"))
+
+    eventually(lambda: waiting_jobs(engine) == [(0, 0, True, True)] * 2, timeout=30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("priority", [0, 2])
+def test_fifo_jobs_wait_for_few_others(engine: Engine, make_queue: MakeQueue, priority: int) -> None:
+    def usual_gap(prefetch: Any) -> float:
+        """Return how many other jobs usually run between two FIFO jobs."""
+        with engine.begin() as connection:
+            connection.execute(text("DELETE FROM job"))
+        insert_jobs(engine, "pending", count=20_000)
+        add_jobs(engine, *(brooq.Job("ordered", priority=priority, concurrency_key="k") for _ in range(30)))
+        queue = make_queue(engine, workers=SLOTS, prefetch=prefetch)
+        others: list[None] = []
+        counts: list[int] = []
+        queue.task("t")(lambda: others.append(None))
+        queue.task("ordered", fifo=True)(lambda: counts.append(len(others)))
+        with queue:
+            eventually(lambda: len(counts) == 30)
+        return median(later - earlier for earlier, later in pairwise(counts))
+
+    assert_faster(lambda: usual_gap("auto") / max(usual_gap(0), SLOTS), 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("waits_for", ["slot", "event loop"])
+def test_job_does_not_start_after_its_lease(
+    engine: Engine, make_queue: MakeQueue, release: threading.Event, monkeypatch: pytest.MonkeyPatch, waits_for: str
+) -> None:
+    """After a freeze, a handler's thread can continue before the services do."""
+    for service in (Heartbeat, Watchdog, Reaper):
+        monkeypatch.setattr(service, "run_once", lambda _: 0.1)
+    queue = make_queue(engine, workers=1 if waits_for == "slot" else 2, prefetch=5, lease="1s")
+    started = []
+
+    @queue.handler("t")
+    async def handle(claim: brooq.Claim) -> None:
+        started.append(claim.id)
+        release.wait(WAIT_TIMEOUT)  # blocks the loop
+
+    first, second = add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
+    queue.start()
+    eventually(lambda: started)
+    with engine.begin() as connection:
+        eventually(lambda: connection.scalar(text("SELECT max(locked_until) < clock_timestamp() FROM job")))
+        connection.execute(text("UPDATE job SET state = 'done' WHERE id = :id"), {"id": second})
+
+    release.set()
+
+    eventually(lambda: (health := queue.health()) and not health.leases)
+    assert set(started) == {first}

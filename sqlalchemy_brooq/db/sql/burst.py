@@ -10,6 +10,7 @@ from sqlalchemy.sql.expression import Executable
 from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, UUID_ARRAY, leased, leaving, not_paused_or_held
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.db.sql.holds import among_held_keys
+from sqlalchemy_brooq.db.sql.leases import delayed_by_requeue
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
 
@@ -19,12 +20,13 @@ def jobs_left() -> Executable:
     """Select one flag for each kind of job that a burst waits for. ``overdue`` jobs are those for the reaper.
 
     It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics``;
-    ``fifo_topics``, which is a subset; and ``rejected_hooks``, the IDs of jobs whose hook cannot be enqueued.
+    ``fifo_topics``, which is a subset; and ``rejected_hooks``, the IDs of jobs whose hook cannot be enqueued. Also
+    ``first_delay``, as for the reaper.
     """
     topics, fifo = bindparam("topics", type_=TOPIC_ARRAY), bindparam("fifo_topics", type_=TOPIC_ARRAY)
     served = (JOB.c.topic == any_(topics)) & not_paused_or_held(JOB.c.topic)
     waiting, is_fifo = leaving(Event.CLAIMED), JOB.c.topic == any_(fifo)
-    is_due = (JOB.c.available_at <= func.now()) & ~among_held_keys()
+    is_due = ((JOB.c.available_at <= func.now()) | delayed_by_requeue()) & ~among_held_keys()
     key = JOB.c.topic, JOB.c.concurrency_key
     head_is_due = func.first_value(is_due).over(partition_by=key, order_by=(JOB.c.created_at, JOB.c.id))
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")

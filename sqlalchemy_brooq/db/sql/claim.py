@@ -63,6 +63,7 @@ from sqlalchemy_brooq.db.sql.common import (
     not_expired,
     not_paused_or_held,
     not_skipped,
+    paused_or_held,
     per_row,
     priority_levels,
     state_literal,
@@ -249,9 +250,9 @@ def candidates(*conditions: ColumnElement[bool]) -> AnySelect:
 def search() -> AnySelect:
     """Find the first ready job of each topic and priority, without locking it.
 
-    It returns one row, with the arrays ``priority``, ``topic``, ``paused``, ``available_at`` and ``id`` (NULL instead
-    of empty), the topics' ``overrides`` (see `overrides_array`), the time ``as_of``, and the ``seconds`` that it took.
-    The last column, ``hold_ends_in``, has the seconds until the next hold on a topic ends, or NULL.
+    It returns one row, with the arrays ``priority``, ``topic``, ``available_at`` and ``id`` (NULL instead of empty),
+    all topics that are ``paused`` or held, the ``overrides`` (see `overrides_array`), the time ``as_of``, and the
+    ``seconds`` that it took. The last column, ``hold_ends_in``, has the seconds until the next hold ends, or NULL.
 
     A priority usually has few ready jobs, and these name the topics to look up. Only if it has more than `SAMPLE_SIZE`
     is each topic looked up. Parameters: the array ``topics``; ``since``, the earliest ``available_at`` or NULL; and
@@ -293,7 +294,6 @@ def search() -> AnySelect:
     columns = {
         "priority": level.c.priority,
         "topic": topic.c.topic,
-        "paused": not_paused_or_held(topic.c.topic).is_(false()),
         "available_at": clamp_timestamp(first.c.available_at),
         "id": first.c.id,
     }
@@ -301,7 +301,7 @@ def search() -> AnySelect:
     rows = level.join(sample, true()).join(topic, true()).join(first, true())
     overrides = overrides_array(served).label("overrides")
     times = NOW.label("as_of"), elapsed_seconds().label("seconds"), next_topic_free(served).label("hold_ends_in")
-    result = select(*arrays, overrides, *times).select_from(rows)
+    result = select(*arrays, paused_or_held().label("paused"), overrides, *times).select_from(rows)
     # This locks nothing, but fails on a read-only server. After a failover, that one may never get another job.
     no_jobs = select(JOB.c.id).where(false()).with_for_update(key_share=True)
     return result.where(no_jobs.scalar_subquery().is_(None))

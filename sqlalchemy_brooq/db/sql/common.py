@@ -215,8 +215,13 @@ def not_paused(topic: ColumnElement[str]) -> ColumnElement[bool]:
 
 def not_paused_or_held(topic: ColumnElement[str]) -> ColumnElement[bool]:
     """Like `not_paused`, but also exclude a topic that is held as a whole. Every claim must check this."""
+    return topic != all_(paused_or_held())
+
+
+def paused_or_held() -> ColumnElement[Any]:
+    """Return an array of the topics that are paused, or held as a whole."""
     stopped = select(PAUSE.c.topic).union_all(select(HOLD.c.topic).where(HOLD.c.held_until > func.now()))
-    return topic != all_(func.array(stopped.scalar_subquery()))
+    return func.array(stopped.scalar_subquery())
 
 
 def processing() -> ColumnElement[bool]:

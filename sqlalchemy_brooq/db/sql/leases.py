@@ -157,6 +157,16 @@ def cancel_expired(*conditions: ColumnElement[bool]) -> Executable:
     return cancel.values(last_error=JOB_EXPIRED.error).returning(*REAPED)
 
 
+def delayed_by_requeue() -> ColumnElement[bool]:
+    """Match the jobs that wait for the delay of `reap`, given the same ``first_delay``.
+
+    A row does not say why it waits, so this also matches a job that was requeued earlier and now snoozes as briefly.
+    """
+    latest = JOB.c.updated_at + _max_requeue_delay(JOB.c.requeues - 1) * SECOND
+    is_delayed = (JOB.c.available_at > func.now()) & (JOB.c.available_at <= latest)
+    return is_delayed & (JOB.c.state == entering(Event.REQUEUED)) & JOB.c.receiving.is_(None)
+
+
 def _holds_lease() -> ColumnElement[bool]:
     return leased() & (JOB.c.locked_until >= func.now())
 
@@ -168,9 +178,13 @@ def _unexpired() -> ColumnElement[bool]:
 
 def _requeue_delay() -> ColumnElement[float]:
     """Return random seconds, so that jobs that were claimed together with one that kills its process get away."""
-    factor = func.power(2, func.least(JOB.c.requeues - 1, _MAX_DOUBLINGS))
+    return func.random() * _max_requeue_delay(JOB.c.requeues)
+
+
+def _max_requeue_delay(earlier_requeues: ColumnElement[int]) -> ColumnElement[float]:
+    factor = func.power(2, func.least(earlier_requeues - 1, _MAX_DOUBLINGS))
     longest = func.least(bindparam("first_delay", 0.0, type_=Double) * factor, MAX_REQUEUE_DELAY)
-    return case((JOB.c.requeues > 0, func.random() * longest), else_=0)
+    return case((earlier_requeues > 0, longest), else_=0)
 
 
 def _reap_values(poisoned: ColumnElement[bool], delay: ColumnElement[float]) -> dict[str, Any]:

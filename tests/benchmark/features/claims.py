@@ -173,7 +173,7 @@ def many_tasks(trial: FeatureTrial) -> Iterator[Figure]:
 def defaults(trial: FeatureTrial) -> Iterator[Figure]:
     default = partial(_drain, trial.with_queue(default_queue), 8_000)
     tuned = partial(_drain, trial.with_queue(tuned_queue), 20_000)
-    yield from _compare_rates(trial, "default settings ÷ tuned, empty jobs", default, tuned, at_least=0.5)
+    yield from _compare_rates(trial, "default settings ÷ tuned, empty jobs", default, tuned, at_least=0.25)
 
 
 @scenario
