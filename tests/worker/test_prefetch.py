@@ -283,7 +283,7 @@ def test_idle_worker_claims_only_for_its_slots(engine: Engine, make_queue: MakeQ
 @pytest.mark.parametrize("prefetch", ["auto", 10])
 def test_hold_returns_the_jobs_of_its_topic(engine: Engine, make_queue: MakeQueue, prefetch: Any) -> None:
     queue = make_queue(engine, workers=1, prefetch=prefetch)
-    calls = []
+    calls: list[None] = []
 
     @queue.task
     def call(is_refused: bool) -> None:
