@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -145,22 +146,24 @@ def test_job_of_the_previous_version_continues(session: Session, queue: brooq.Qu
 
 @pytest.mark.parametrize("winner", ["approved", "rejected"])
 def test_task_sees_the_first_of_two_messages(engine: Engine, make_queue: MakeQueue, winner: str) -> None:
-    queue = make_queue(engine, workers=20)
+    queue = make_queue(engine)
 
     @queue.handler("t", keep_result=True)
     async def handle(claim: Claim) -> Any:
         waits = [asyncio.create_task(claim.areceive(name, timeout="3d")) for name in ("approved", "rejected")]
+        await asyncio.sleep(0)
+        for thread in threading.enumerate():
+            if thread.name == "brooq-blocking":
+                thread.join()  # so that both lookups end in the same iteration of the loop
         (first,), (other,) = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         other.cancel()
         return await claim.astep("act", str, first.result())
 
-    jobs = [Job("t") for _ in range(20)]
     with queue.begin() as session:
-        ids = [enqueued.id for enqueued in brooq.enqueue_many(session, jobs)]
-        for job_id in ids:
-            brooq.send(session, job_id, winner, winner)
+        job_id = brooq.enqueue(session, Job("t")).id
+        brooq.send(session, job_id, winner, winner)
     queue.start()
-    assert [queue.result(job_id) for job_id in ids] == [winner] * 20
+    assert queue.result(job_id) == winner
 
 
 # -- the types of results

@@ -35,6 +35,7 @@ def test_sleep_and_advance(engine: Engine, session: Session, make_queue: MakeQue
 
     for days in DAYS:
         advance(session, "120d")
+        assert session.scalar(text("SELECT extract(epoch FROM now() - created_at) / 86400 FROM brooq_step")) == days
         assert run_job(session, queue, job).delay == timedelta(days=400 - days)
     advance(session, "40d")
     assert [record.outcome for record in drain(session, queue)] == ["done"]
