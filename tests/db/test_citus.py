@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from secrets import token_hex
@@ -171,6 +171,34 @@ def test_messages(engine: Engine, queue: brooq.Queue, session: Session) -> None:
     assert [brooq.send(session, job_id, "m") for job_id in ids] == [True] * REPEATS + [False] * REPEATS
     session.commit()
     eventually(lambda: count_by_state(engine) == {"done": REPEATS, "dead": REPEATS})
+
+
+def test_replays_continue(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    @queue.handler("t", keep_result=True, max_attempts=1)
+    def handle(claim: Claim) -> Any:
+        with suppress(ValueError):
+            claim.step("handled", int, "x")
+        try:
+            first = claim.step("first", lambda: claim.id == claim.original_id)
+            claim.step("broken", lambda: 1 // (claim.id != claim.original_id))
+        finally:
+            claim.step("cleanup", int)
+        with suppress(TimeoutError):
+            claim.receive("never", timeout=0)
+        return [first, claim.receive("early", timeout=0), claim.receive("late", timeout="1h")]
+
+    ids = [brooq.enqueue(session, Job("t", unique_key=str(number))).id for number in range(REPEATS)]
+    assert all(brooq.send(session, job_id, "early", 1) for job_id in ids)
+    session.commit()
+    queue.start()
+    eventually(lambda: count_by_state(engine) == {"dead": REPEATS})
+
+    copies = [brooq.replay(session, job_id).id for job_id in ids]
+    session.commit()
+    assert all(brooq.send(session, job_id, "late", 2) for job_id in ids)
+    session.commit()
+    assert [queue.result(job_id, timeout="2m") for job_id in copies] == [[True, 1, 2]] * REPEATS
+    assert "ValueError" in ApiClient(engine).get_page(f"/jobs/{copies[0]}")
 
 
 def test_batches_hooks_and_replay(engine: Engine, queue: brooq.Queue, session: Session) -> None:
