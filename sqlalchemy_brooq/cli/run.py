@@ -252,7 +252,7 @@ def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:
 
 def _shutdown_problems(report: StopReport) -> Iterator[str]:
     if report.hung:
-        yield f"all slots ({report.hung}) were occupied by hung handlers: restart the worker"
+        yield f"all slots ({report.hung}) were occupied by hung handlers: cancel their jobs, and restart the worker"
     if report.abandoned:
         yield f"{pluralize(report.abandoned, 'handler')} did not stop: unfinished jobs will run again"
     if report.unwritten:

@@ -44,6 +44,7 @@ class LogEvent(StrEnum):
     HANDLER_HUNG = "HandlerHung"
     SLOTS_HUNG = "SlotsHung"
     SLOTS_BUSY = "SlotsBusy"
+    TOPICS_UNSERVED = "TopicsUnserved"
     LOOP_BLOCKED = "LoopBlocked"
     LOOP_UNBLOCKED = "LoopUnblocked"
     HANDLER_ABANDONED = "HandlerAbandoned"

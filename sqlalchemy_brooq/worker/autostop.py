@@ -149,7 +149,7 @@ class AutoStop(Service):
         elif quota <= 0:
             self._stop_taking_jobs("recycled", f"it has reached --max-jobs {options.max_jobs}")
         elif options.burst and not self._jobs_left():
-            self._stop_taking_jobs("finished", "no job is ready or running")
+            self._stop_taking_jobs("finished", "no job is ready or running in its topics")
         # A large FIFO backlog makes the query slow, and other services share its connection.
         return self.period + min(time.monotonic() - started, 1.0)
 

@@ -161,7 +161,10 @@ class EventReporter:
     def abandoned(self, claim: Claim, delay: timedelta | None) -> None:
         """Report a handler that the stopping worker no longer waits for, and whose job is released after *delay*."""
         when = "when its lease expires" if delay is None else f"in {delay.total_seconds():.0f} s, after the exit"
-        message = "%s ignored the shutdown and was abandoned; the job will run again %s"
+        message = (
+            "%s ignored the shutdown and was abandoned; the job will run again %s."
+            " To stop in time, call claim.check() regularly, or set a longer shutdown_grace"
+        )
         log_attempt(logging.ERROR, LogEvent.HANDLER_ABANDONED, claim, message, when)
 
     def handler_started(self, claim: Claim) -> None:

@@ -27,6 +27,7 @@ from sqlalchemy_brooq.db.sql.common import configure_transaction, set_statement_
 from sqlalchemy_brooq.db.sql.schedules import lateness
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
+from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 from sqlalchemy_brooq.worker.service import BatchSize, Service
@@ -59,6 +60,8 @@ MAX_SAMPLE_INTERVAL: Final = 1_920.0
 SAMPLE_TIMEOUT: Final = 1.0
 SAMPLER_IDLE_TIMEOUT: Final = 120.0
 """Sampling stops this many seconds after the last scrape."""
+UNSERVED_AGE: Final = 10.0
+"""Seconds that a job without a handler here may be ready before it is reported. Its worker may just be starting."""
 _SAMPLE_QUERIES: Final[dict[SampleKind, Any]] = {
     SampleKind.READY_AGES: stats_sql.backlog_ages(),
     SampleKind.ACTIVE_COUNTS: stats_sql.active_counts(),
@@ -238,6 +241,7 @@ class Sampler(Service):
         transactions: Provides a transaction for each sample.
         cache: Receives the samples and reports scrapes.
         clock: Returns the monotonic time in seconds.
+        handled: The topics that have a handler. If another one has ready jobs and no worker, a warning says so once.
     """
 
     name = "sampler"
@@ -249,12 +253,14 @@ class Sampler(Service):
         cache: SampleCache,
         clock: Callable[[], float] = time.monotonic,
         *,
+        handled: Collection[str] | None = None,
         temporary_connection: PrivateConnection | None = None,
     ) -> None:
         super().__init__(temporary_connection=temporary_connection)
         self._transactions = transactions
         self._cache = cache
         self._clock = clock
+        self._known_topics = None if handled is None else set(handled)
         self._scraped_at = clock()
         self._intervals = dict(SAMPLE_INTERVALS)
         self._due_at = dict.fromkeys(SampleKind, self._scraped_at)
@@ -278,6 +284,8 @@ class Sampler(Service):
                 connection.execute(set_statement_timeout(), {"milliseconds": round(timeout * 1_000)})
                 table = connection.execute(table_identity(translated_schema(connection))).one()
                 rows = connection.execute(_SAMPLE_QUERIES[kind]).all()
+                if kind is SampleKind.READY_AGES:
+                    self._warn_if_unserved(connection, {topic for topic, age in rows if (age or 0) >= UNSERVED_AGE})
         except OperationalError as error:
             if errors.sqlstate(error) == errors.QUERY_CANCELED:
                 return None
@@ -288,6 +296,14 @@ class Sampler(Service):
         """Remove the samples from the metrics."""
         self._cache.on_scrape = lambda: None
         self._cache.clear()
+
+    def _warn_if_unserved(self, connection: Connection, topics: set[str]) -> None:
+        if self._known_topics is None or not (unknown := topics - self._known_topics):
+            return
+        self._known_topics |= unknown
+        if unserved := unknown.intersection(connection.scalars(stats_sql.unserved())):
+            message = "no worker has a handler for the ready jobs of %s: import the module that registers it"
+            log.warning(message, short_repr(sorted(unserved)), extra={"event": LogEvent.TOPICS_UNSERVED.value})
 
     def _on_scrape(self) -> None:
         self._scraped_at = self._clock()

@@ -168,7 +168,7 @@ class Worker:
             self._scheduler,
             self._resolver,
             Retention(maintenance, config, self._count_deleted, temporary_connection=temporary),
-            Sampler(maintenance, self._metrics.samples, temporary_connection=temporary),
+            Sampler(maintenance, self._metrics.samples, handled=self._all_handlers, temporary_connection=temporary),
             self._presence,
             SlotMonitor(self._store(SHARED), self._executor, self._handlers, self._limited),
             Listener(connections, config, group, heartbeat.wake),

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+from threading import current_thread
+
 import pytest
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.telemetry.metrics import SampleCache, SampleKind
 from sqlalchemy_brooq.testing import advance, drain, interrupt, run_job
 from sqlalchemy_brooq.worker import slotmonitor
+from sqlalchemy_brooq.worker.maintenance import Sampler
 from tests.support.faults import crash_before_settle
 from tests.support.handlers import BlockingHandler
-from tests.support.queues import MakeQueue, add_jobs
-from tests.support.waiting import eventually
+from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
+from tests.support.rows import insert_jobs
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 
 def test_third_requeue_names_the_job(
@@ -71,3 +76,23 @@ def test_busy_slots_are_logged_once_if_jobs_wait(
         assert count_warnings() == 1
     finally:
         handler.release.set()
+
+
+def test_topic_without_any_handler_is_logged_once(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    other = make_queue(engine)
+    other.register("elsewhere", lambda _: None, global_concurrency=1)
+    insert_jobs(engine, "processing", topic="elsewhere")
+    other.start()
+    eventually(lambda: count_rows(engine, "brooq_worker"))
+    for topic in ("forgotten", "elsewhere", "here"):
+        insert_jobs(engine, "pending", topic=topic, available_at="now() - interval '1 minute'")
+
+    sampler = Sampler(transactions_on(engine), SampleCache(), handled=["here"])
+    for _ in range(2):
+        sampler.sample(SampleKind.READY_AGES, timeout=WAIT_TIMEOUT)
+    messages = [record.getMessage() for record in caplog.records if record.threadName == current_thread().name]
+    assert [message for message in messages if "no worker" in message] == [
+        "no worker has a handler for the ready jobs of ['forgotten']: import the module that registers it"
+    ]

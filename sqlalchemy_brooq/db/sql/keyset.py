@@ -236,7 +236,8 @@ def _require_independent_rows(query: str) -> None:
         if not key <= columns:
             clauses.append("DISTINCT ON without the primary key")
     if clauses:
-        raise _invalid(f"has {clauses[0]}, which would see only the rows of one batch; move it into a subquery")
+        fix = "move it into a subquery, and name the outer table in any with_for_update(of=...)"
+        raise _invalid(f"has {clauses[0]}, which would see only the rows of one batch; {fix}")
 
 
 def _group_text(statement: AnySelect) -> AnySelect:
