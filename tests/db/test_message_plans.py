@@ -37,7 +37,10 @@ def test_statements_read_few_pages(engine: Engine, analyzed: bool, backlog: bool
     given = {"message_job_id": ids, "message_name": ["m"] * BATCH}
     outside_the_resolver: list[Any] = [
         (probe(), {}),
-        (sql.send(), {"job_id": ids[0], "message": "new", "json": "1"}),
+        (sql.send(), {"job_id": ids[0], "message": "new", "json": "1", "predecessors": ids[1:]}),
+        (sql.inherited_messages(), {"predecessors": ids}),
+        (sql.close_predecessors(), {"message": "late", "predecessors": ids}),
+        (sql.forward(), {"job_id": ids[0], "copy_id": ids[1], "message": "m"}),
         (sql.load_messages(), {"job_id": ids[0]}),
         (latest_messages(ids[0], 20), {}),
     ]

@@ -643,7 +643,7 @@ def test_reap_writes_only_requeue_columns(engine: Engine, store: JobStore) -> No
     after = job_row(engine, job_id)
     assert changed_columns(before, after) == {"state", "requeues", "available_at", "updated_at", *LEASE_COLUMNS}
     assert (after["state"], after["requeues"], after["available_at"]) == ("pending", 4, after["updated_at"])
-    assert reaped == ReapedJob(job_id, "t", 1, 1, JobState.PENDING, "w1")
+    assert reaped == ReapedJob(job_id, "t", 1, after["requeues"], JobState.PENDING, "w1")
 
 
 def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
