@@ -263,12 +263,12 @@ def message_timeout(name: str) -> TimeoutError:
     return TimeoutError(_MessageTimeoutText(describe_timeout(name)))
 
 
-def find_message_timeouts(error: BaseException) -> list[BaseException]:
-    """Return each `message_timeout` that *error* is or has as a member. One that is only its cause was caught."""
+def find_message_timeout(error: BaseException) -> BaseException | None:
+    """Return a `message_timeout` that *error* is or has as a member. One that is only its cause was caught."""
     if isinstance(error, BaseExceptionGroup):
-        return [timeout for member in error.exceptions for timeout in find_message_timeouts(member)]
+        return next(filter(None, map(find_message_timeout, error.exceptions)), None)
     is_marked = isinstance(error, TimeoutError) and any(isinstance(text, _MessageTimeoutText) for text in error.args)
-    return [error] if is_marked else []
+    return error if is_marked else None
 
 
 def delay_of(error: BaseException) -> timedelta | None:

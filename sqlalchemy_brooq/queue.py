@@ -392,7 +392,9 @@ class Queue:
         return self._state.database.begin(self._state.engine_for_sync_call("begin"))
 
     def abegin(self) -> AbstractAsyncContextManager[AsyncSession]:
-        """`begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others."""
+        """`begin` for a queue with an ``AsyncEngine``; raises `LifecycleError` for others, and in a sync task."""
+        if self._state.engine_for_async_call() is not self._state.database.engine:
+            raise LifecycleError("a sync task cannot share the AsyncEngine with the async ones: use queue.begin()")
         return self._state.database.abegin()
 
     def enqueue(self, job: Job) -> Enqueued:

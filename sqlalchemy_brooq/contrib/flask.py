@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 import click
-from flask import Flask, current_app
+from flask import Flask, Response, current_app, request_finished
 from flask.cli import with_appcontext
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.producer.session import expect_discard
 from sqlalchemy_brooq.queue import queue_state
 
 if TYPE_CHECKING:
@@ -47,12 +49,20 @@ def init_app(queue: brooq.Queue, app: Flask, db: SQLAlchemy, **options: Any) -> 
     queue_state(queue).app_context = app.app_context
     app.extensions["brooq"] = queue
     app.cli.add_command(_command)
+    request_finished.connect(_expect_discard_after_error, app)
 
 
 def current_queue() -> brooq.Queue:
     """Return the queue of the current application."""
     queue: brooq.Queue = current_app.extensions["brooq"]
     return queue
+
+
+def _expect_discard_after_error(app: Flask, response: Response) -> None:
+    """Prevent the warning about a missing commit. When the session is closed, Flask has handled the exception."""
+    sessions = app.extensions["sqlalchemy"].session
+    if response.status_code >= HTTPStatus.BAD_REQUEST and sessions.registry.has():
+        expect_discard(sessions())
 
 
 @click.command("brooq", add_help_option=False, context_settings={"ignore_unknown_options": True})

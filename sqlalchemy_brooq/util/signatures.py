@@ -14,6 +14,7 @@ from typing import (
     NamedTuple,
     NewType,
     Protocol,
+    Self,
     TypeVar,
     Union,
     get_args,
@@ -35,9 +36,11 @@ def get_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) 
 
 
 def qualified_name(function: Callable[..., Any]) -> str:
-    """Return the module and name of *function*, for messages."""
-    function = inspect.unwrap(function)
-    return f"{function.__module__}.{function.__qualname__}" if inspect.isroutine(function) else repr(function)
+    """Return the module and name of *function*, for messages. Its ``repr`` could show arguments such as an API key."""
+    function = _unwrap(function)
+    named = function if hasattr(function, "__qualname__") else type(function)
+    module = getattr(named, "__module__", None)
+    return f"{module}.{named.__qualname__}" if module else named.__qualname__
 
 
 def is_generator(function: Callable[..., Any]) -> bool:
@@ -47,9 +50,7 @@ def is_generator(function: Callable[..., Any]) -> bool:
 
 def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
     """Return the evaluated annotation, or the exception, which matters only for the arguments of a task."""
-    function = inspect.unwrap(function)
-    if isinstance(function, functools.partial):
-        return evaluate_annotation(annotation, function.func)
+    function = _unwrap(function)
     if not inspect.isroutine(function):
         function = inspect.unwrap(type(function).__call__)
     holder = SimpleNamespace(__annotations__={"value": Any if annotation is inspect.Parameter.empty else annotation})
@@ -69,6 +70,8 @@ def result_annotation(function: Callable[..., Any]) -> Any:
         annotation = evaluate_annotation(get_signature(function).return_annotation, function)
     except (TypeError, ValueError):  # a builtin without a signature
         return Any
+    if annotation is Self and inspect.ismethod(function):
+        return function.__self__ if isinstance(function.__self__, type) else type(function.__self__)
     if is_subclass(get_origin(annotation), Awaitable):
         return (Any, *get_args(annotation))[-1]
     return annotation
@@ -142,6 +145,12 @@ def unresolved_annotation(name: str, error: Exception) -> TypeError:
         f"cannot resolve the annotation of {name!r} ({error}):"
         " define or import the type at module level, outside `if TYPE_CHECKING`, before the function"
     )
+
+
+def _unwrap(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the function behind any decorators and partials."""
+    function = inspect.unwrap(function)
+    return _unwrap(function.func) if isinstance(function, functools.partial) else function
 
 
 def _substitute(hint: Any, type_arguments: dict[Any, Any]) -> Any:

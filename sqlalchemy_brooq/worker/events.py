@@ -7,7 +7,6 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from sqlalchemy_brooq.claim import Claim, claim_state
@@ -138,9 +137,7 @@ class EventReporter:
 
     def step_changed(self, claim: Claim, name: str, function: Callable[..., Any], problem: str) -> None:
         """Report a step that does not return what its function has returned, once per topic and function."""
-        while isinstance(function, partial):
-            function = function.func
-        source = claim.topic, getattr(function, "__qualname__", type(function).__qualname__)
+        source = claim.topic, qualified_name(function)
         if source not in self._changed_steps:
             self._changed_steps.add(source)
             message = "%s: step %r (%s) %s"

@@ -112,6 +112,12 @@ class Executor:
         with self._condition:
             return sum(attempt.handler.topic == topic for attempt in (*self._running, *self._waiting))
 
+    def held_topics(self) -> set[str]:
+        """Return the topics that an outcome holds which has not been written yet, so that claims do not see it."""
+        with self._condition:
+            self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
+            return {attempt.handler.topic for attempt in self._holding}
+
     def running(self) -> list[Attempt]:
         """Return the attempts whose handlers are running, including those that were given up."""
         with self._condition:
@@ -262,8 +268,7 @@ class Executor:
         """Return the first of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
         if self._halted:
             return ()
-        self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
-        if held := {attempt.handler.topic for attempt in self._holding}:  # the claim has not seen these holds
+        if held := self.held_topics():  # the claim was sent before these holds
             attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
         if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
             return attempts

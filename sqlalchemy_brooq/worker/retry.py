@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from asyncio import CancelledError
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
@@ -84,23 +84,17 @@ def failure(attempts: int, options: ResolvedOptions, error: BaseException, delay
 
 def permanent_failure(error: BaseException) -> Outcome | None:
     """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
-    if (misuse := next(iter(errors.find_message_timeouts(error)), None) or find_misuse(error)) is None:
+    if (misuse := errors.find_message_timeout(error) or find_misuse(error)) is None:
         return None
     return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
 
 
-def list_timeouts(outcome: Outcome, error: BaseException, concurrent: Iterable[BaseException]) -> Outcome:
-    """Name all waits whose timeouts have made the job dead in the error of *outcome*, so that a replay restarts them.
-
-    Args:
-        outcome: The outcome for *error*.
-        error: The handler's exception.
-        concurrent: The timeouts since the handler's last step, sleep or wait began. ``gather`` raises only the first.
-    """
-    if outcome.event is not Event.DEAD or not (timeouts := errors.find_message_timeouts(error)):
+def list_timeouts(outcome: Outcome, timeouts: Sequence[TimeoutError]) -> Outcome:
+    """If *outcome* is ``dead``, add the *timeouts* that have led to it to its error, so that a replay restarts them."""
+    if outcome.event is not Event.DEAD or not timeouts:
         return outcome
     text = outcome.error or ""
-    missing = dict.fromkeys(each for each in map(format_error, [*timeouts, *concurrent]) if each not in text)
+    missing = [each for each in map(format_error, timeouts) if each not in text]
     return replace(outcome, error=sanitize_text("; ".join([text, *missing])))
 
 

@@ -112,7 +112,7 @@ class Runner:
             outcome = await execute(attempt)
         except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the loop
             if steps := claim_state(attempt.claim).steps:
-                await steps.aforget_unhandled(error)
+                await steps.aend_with(error)
             self._on_error(attempt, error, span)
         else:
             self._on_success(attempt, outcome, span)
@@ -282,7 +282,7 @@ class Runner:
         retryable = attempt.transaction_failed
         outcome = retry.decide(counted_attempts(claim), options, error, claim.cause, retryable=retryable)
         if outcome is not None and (steps := claim_state(claim).steps):
-            return retry.list_timeouts(outcome, error, steps.timeouts)
+            return retry.list_timeouts(outcome, steps.unhandled_timeouts(error))
         return outcome
 
     def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:

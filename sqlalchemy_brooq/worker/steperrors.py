@@ -6,16 +6,19 @@ If the attempt then ends with that error after all, as it does after a ``finally
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import lru_cache
+from itertools import dropwhile
 from types import MemberDescriptorType, NoneType
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import PreserveAttempt, RetryLater, Signal, Snooze, find_exception, related_exceptions
+from sqlalchemy_brooq.worker.eventloop import running_loop
 
 _SCALARS: Final = (str, int, float, NoneType)
 _RETRY_SIGNALS: Final = (RetryLater, Snooze, PreserveAttempt)
@@ -26,6 +29,7 @@ class StepErrors:
 
     def __init__(self) -> None:
         self._raised: dict[str, Exception] = {}
+        self._tasks: dict[str, asyncio.Task[Any]] = {}  # those in which the exceptions were raised
         self.stored: set[str] = set()
         """The steps whose error is in the database."""
         self._unhandled: set[str] = set()
@@ -39,7 +43,9 @@ class StepErrors:
         except Exception as error:
             # To the steps that are nested in it, the end of this step is like the end of the attempt.
             nested = dict(list(self._raised.items())[earlier:])
-            self._unhandled |= _find_unhandled(error, nested)
+            self._unhandled |= self._find_with_siblings(error, nested)
+            if running_loop() and (task := asyncio.current_task()):
+                self._tasks[name] = task
             self._raised[name] = error
             raise
 
@@ -53,7 +59,21 @@ class StepErrors:
 
     def unhandled(self, error: BaseException) -> set[str]:
         """Return the steps whose errors have to be forgotten if the attempt ends with *error*."""
-        return self._unhandled | _find_unhandled(error, self._raised.copy())
+        return self._unhandled | self._find_with_siblings(error, self._raised.copy())
+
+    def _find_with_siblings(self, error: BaseException, raised: Mapping[str, Exception]) -> set[str]:
+        """Also find the errors that ``gather`` drops: it raises the first, and the later ones only end their tasks."""
+        unhandled = _find_unhandled(error, raised)
+        later = dropwhile(lambda name: name not in unhandled, raised)
+        return unhandled | {name for name in later if _has_ended(self._tasks.get(name), name, raised)}
+
+
+def _has_ended(task: asyncio.Task[Any] | None, name: str, raised: Mapping[str, Exception]) -> bool:
+    """Return whether the error of the step *name* has ended *task*."""
+    if task is None or not task.done() or task.cancelled():
+        return False
+    error = task.exception()
+    return error is not None and name in _find_unhandled(error, raised)
 
 
 def _find_unhandled(error: BaseException, raised: Mapping[str, Exception]) -> set[str]:
@@ -157,9 +177,17 @@ def _rebuilt_class(cls: type) -> type:
         "__qualname__": cls.__qualname__,
         "__str__": lambda self: self._stored_message,
         "__repr__": lambda self: f"{cls.__name__}({self._stored_message!r})",
+        "__getattr__": _raise_missing_attribute,  # an inherited one would delegate to an object that was not stored
         "_stored_message": "",
     }
     return type(cls.__name__, (cls,), namespace)
+
+
+def _raise_missing_attribute(error: Exception, name: str) -> NoReturn:
+    raise AttributeError(
+        f"this {type(error).__name__} was stored by an earlier attempt, and has no attribute {name!r};"
+        " only strings, numbers, booleans and None are kept, so read other attributes inside the step"
+    )
 
 
 def _imported_classes() -> dict[str, type[Exception]]:

@@ -35,9 +35,11 @@ from sqlalchemy_brooq.errors import (
     LifecycleError,
     PayloadError,
     ResultUnavailable,
+    Shutdown,
     Suspended,
     mark_misuse,
     message_timeout,
+    related_exceptions,
 )
 from sqlalchemy_brooq.models import read_predecessors, validate_name
 from sqlalchemy_brooq.payload import StepCodec
@@ -52,7 +54,7 @@ from sqlalchemy_brooq.worker.store import JobStore
 LOAD_STEPS: Final = load_steps()
 SAVE_STEP: Final = save_step(is_progress=True)
 SAVE_SLEEP: Final = save_step(is_progress=False)
-SAVE_ERROR: Final = save_step(is_progress=False)
+SAVE_ERROR: Final = save_step(is_progress=False)  # a separate object, by which crash_everywhere names it
 DELETE_ERRORS: Final = delete_steps()
 LOAD_MESSAGES: Final = messages_sql.load_messages()
 SAVE_WAIT: Final = messages_sql.save_wait()
@@ -117,8 +119,10 @@ class AttemptSteps:
         self._running: set[_Key] = set()
         self._deadlines: dict[_Key, datetime] = {}  # of the unfinished sleeps and waits
         self._now = attempt.claim.claimed_at.astimezone(UTC)  # the latest reading of the database's clock
+        # Concurrent waits time out while the same number of steps, sleeps and waits has been started.
+        self._timeouts: dict[int, list[TimeoutError]] = {}
+        self._in_threads: set[_Key] = set()  # the steps of an async handler whose sync function is running
         self.suspended: Suspended | None = None
-        self.timeouts: list[BaseException] = []
 
     def parents(self) -> list[Parent]:
         """Implement `Claim.parents`."""
@@ -150,7 +154,10 @@ class AttemptSteps:
                 if key.name in stored:
                     return self._load_result(key.name, function, stored[key.name])
                 self._raise_stored_error(key.name, stored)
-                result = function() if inspect.iscoroutinefunction(function) else await self._run_blocking(function)
+                if inspect.iscoroutinefunction(function):
+                    result = function()
+                else:
+                    result = await self._run_blocking(partial(self._call_in_thread, key, function))
                 if inspect.isawaitable(result):
                     result = await result
                 return await self._run_blocking(partial(self._save_result, key.name, function, result))
@@ -208,11 +215,30 @@ class AttemptSteps:
             if names := self._errors.stored & self._errors.unhandled(error):
                 self._save("errors", self._store.execute, DELETE_ERRORS, steps=[ERROR_PREFIX + name for name in names])
 
-    async def aforget_unhandled(self, error: BaseException) -> None:
-        """`forget_unhandled` for an async handler."""
-        if self._errors.unhandled(error):
-            with suppress(asyncio.CancelledError):  # the interruption was meant for the handler, which has ended
+    async def aend_with(self, error: BaseException) -> None:
+        """Call `forget_unhandled` for an async handler that has raised *error*.
+
+        In a shutdown, also wait for the steps that run in threads, which another worker would otherwise start at once.
+        """
+        with suppress(asyncio.CancelledError):  # the interruption was meant for the handler, which has ended
+            if self._errors.unhandled(error):
                 await self._run_blocking(partial(self.forget_unhandled, error))
+            while self._in_threads and isinstance(self._claim.cause, Shutdown):  # noqa: ASYNC110 - in other threads
+                await asyncio.sleep(_POLL_INTERVAL)
+
+    def unhandled_timeouts(self, error: BaseException) -> list[TimeoutError]:
+        """Return the timeouts of waits that are part of *error*, and the concurrent ones, which ``gather`` drops."""
+        # By their text, because asyncio copies a TimeoutError that comes from another thread.
+        raised = {str(each) for each in related_exceptions(error) if isinstance(each, TimeoutError)}
+        groups = [group for group in self._timeouts.copy().values() if not raised.isdisjoint(map(str, group))]
+        return [timeout for group in groups for timeout in group]
+
+    def _call_in_thread(self, key: _Key, function: Callable[[], Any]) -> Any:
+        self._in_threads.add(key)
+        try:
+            return function()
+        finally:
+            self._in_threads.discard(key)
 
     def _check_blocking(self, method: str) -> None:
         if self._attempt.handler.is_async and running_loop() is not None:
@@ -232,7 +258,6 @@ class AttemptSteps:
             raise mark_misuse(LifecycleError(message), repeats=key not in self._failed)
         self._used.add(key)
         self._running.add(key)
-        self.timeouts = []
         token = _enclosing_steps.set((*_enclosing_steps.get(), key))
         try:
             yield key
@@ -321,7 +346,7 @@ class AttemptSteps:
 
     def _time_out(self, key: _Key) -> TimeoutError:
         error = message_timeout(key.name)
-        self.timeouts.append(error)
+        self._timeouts.setdefault(len(self._used), []).append(error)
         return error
 
     def _set_deadline(self, key: _Key, now: datetime, time_left: timedelta) -> None:
@@ -390,8 +415,8 @@ class AttemptSteps:
             raise _unstorable(name, error) from None
         try:
             row = self._save_progress(f"step {name!r}", name, encoded)
-        except DBAPIError as error:
-            if (sqlstate(error) or "").startswith(DATA_EXCEPTION):
+        except (DBAPIError, UnicodeEncodeError) as error:
+            if isinstance(error, UnicodeEncodeError) or (sqlstate(error) or "").startswith(DATA_EXCEPTION):
                 raise _unstorable(name, error) from None
             raise
         value, problem = codec.load(row.value)

@@ -145,7 +145,8 @@ class Worker:
         options.on_created(self.name)
 
     def _unavailable_topics(self) -> Collection[str]:
-        return self._async_topics if self._loop.blocked else ()
+        held = self._executor.held_topics()
+        return held.union(self._async_topics) if self._loop.blocked else held
 
     def _create_services(self) -> list[Service]:
         """Return the background services in the order in which they start."""

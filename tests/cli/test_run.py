@@ -229,6 +229,8 @@ def test_worker_exits_when_all_slots_hang(shop: Path, engine: Engine) -> None:
         cwd=shop,
         SHOP_URL=render_url(engine.url),
         QUEUE_WATCHDOG_GRACE="100ms",
+        QUEUE_ATTEMPT_TIMEOUT="100ms",
+        QUEUE_MAX_EXECUTION_TIMEOUT="200ms",
     ) as worker:
         worker.announcement()
         insert_job(engine, "nap")

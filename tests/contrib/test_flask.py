@@ -11,7 +11,7 @@ from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
-from flask import Flask, current_app, g
+from flask import Flask, abort, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, NullPool, event
 
@@ -33,6 +33,25 @@ def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
     db.init_app(app)
     init_app(queue, app, db)
     return app
+
+
+@pytest.mark.parametrize("status", [200, 400, 500])
+def test_only_a_successful_view_is_warned_of_a_missing_commit(
+    engine: Engine, caplog: pytest.LogCaptureFixture, status: int
+) -> None:
+    app = create_app(brooq.Queue(), engine.url)
+
+    @app.get("/")
+    def view() -> str:
+        db.session.add(brooq.Job(f"view.{status}"))
+        if status == 400:
+            abort(400)
+        if status == 500:
+            raise OSError
+        return ""
+
+    assert app.test_client().get("/").status_code == status
+    assert ("without a commit" in caplog.text) == (status == 200)
 
 
 def test_each_test_can_have_its_own_app(engine: Engine) -> None:

@@ -36,6 +36,8 @@ class ChangeKind(Enum):
     """The end of a waiting job's delay."""
     HOOK = auto()
     """The assignment of a failed job's hook."""
+    PROGRESS = auto()
+    """The renewal of a running job's attempts."""
 
 
 @dataclass(frozen=True)
@@ -71,13 +73,18 @@ class Change:
         if self.new is None:
             return ChangeKind.DELETE
         if self.old.state == self.new.state:
-            if self.new.state in TERMINAL:
-                return ChangeKind.HOOK
-            return ChangeKind.WAKE if self.new.state in CLAIMABLE else ChangeKind.RENEWAL
+            return self._kind_within_state()
         if self.event is Event.CLAIMED:
             return ChangeKind.CLAIM
         poisoned = self.event is Event.DEAD and self.new.last_error.startswith("lease expired")
         return ChangeKind.REAP if poisoned or self.new.requeues > self.old.requeues else ChangeKind.END
+
+    def _kind_within_state(self) -> ChangeKind:
+        if self.new.state in TERMINAL:
+            return ChangeKind.HOOK
+        if self.new.state in CLAIMABLE:
+            return ChangeKind.WAKE
+        return ChangeKind.PROGRESS if self.changed() & {"attempts", "requeues"} else ChangeKind.RENEWAL
 
     def changed(self) -> set[str]:
         return {name for name in self.new._fields if getattr(self.old, name) != getattr(self.new, name)}

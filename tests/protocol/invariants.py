@@ -54,6 +54,10 @@ def check_change(change: Change) -> None:
         assert old.on_failure
         assert old.state != JobState.DONE
         return
+    if change.kind is ChangeKind.PROGRESS:
+        assert change.changed() <= {"attempts", "requeues", "updated_at"}
+        assert (new.attempts, new.requeues) == (1, 0)
+        return
     if change.kind is ChangeKind.WAKE:
         assert change.changed() <= {"available_at", "receiving", "updated_at"}
         assert change.at <= new.available_at <= change.statement_at < old.available_at
@@ -201,7 +205,7 @@ class Invariants(RuleBasedStateMachine):
         changes = self.observe()
         assert {change.id for change in changes[ChangeKind.END]} == set(ends or {})
         assert {change.id for change in changes[ChangeKind.REAP]} == set(reaps)
-        for kind in (ChangeKind.INSERT, ChangeKind.DELETE, ChangeKind.RENEWAL, ChangeKind.WAKE, ChangeKind.HOOK):
+        for kind in set(ChangeKind) - {ChangeKind.CLAIM, ChangeKind.END, ChangeKind.REAP}:
             assert {change.id for change in changes[kind]} == set(others.get(kind.name.lower(), ()))
         self.record(changes, lambda change: (ends or {})[change.id], claimer)
         return changes
@@ -217,6 +221,8 @@ class Invariants(RuleBasedStateMachine):
             check_claim(change)
             assert change.new.locked_by == claimer
             self.counters[change.id].claims += 1
+        for change in changes[ChangeKind.PROGRESS]:
+            self.counters[change.id] = JobCounters(claims=1)
         for change in changes[ChangeKind.REAP]:
             check_reap(change)
             self.counters[change.id].reaps += change.new.state != JobState.DEAD

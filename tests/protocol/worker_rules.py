@@ -109,12 +109,14 @@ class QueueModel(StoreRules):
         if not responded:
             return
         self.check_settled(worker, snapshot, {known[key] for key in decided} - unstorable, changes[ChangeKind.END])
+        # If a prefetched job is returned, the outcomes are written before the claim, which therefore sees them.
+        settles_first = any(outcome.returned for outcome in decided.values())
         released = [
             change.new
             for change in changes[ChangeKind.END]
-            if change.event is Event.REQUEUED and change.key not in known
+            if change.event is Event.REQUEUED and (settles_first or change.key not in known)
         ]
-        released = [row for row in released if row.topic in worker.topics]
+        released = [row for row in released if row.topic in worker.topics and row.available_at <= self.snapshot.now]
         if changes[ChangeKind.CLAIM] or (hint and not unstorable):
             self.check_claims([change.old for change in changes[ChangeKind.CLAIM]], [*ready, *released], free)
         claims = [attempt.claim for attempt in worker.executor.submitted]

@@ -199,8 +199,9 @@ class WorkflowModel(QueueModel):
 
     def send(self, job_id: UUID, sender: Sender) -> None:
         """The first message for an unfinished job is stored, even if the job is locked."""
-        if self.is_being_sent(job_id):
-            return
+        replays = [row for row in self.snapshot.rows.values() if "replays" in (row.meta or {})]
+        if self.is_being_sent(job_id) or any(job_id in (row.id, UUID(row.meta["replays"])) for row in replays):
+            return  # the messages of replays are tested with generated tasks
         value, connection = self.snapshot.now.isoformat(), self.harness.engine.connect()
         connection.begin()
         transaction = self.senders[job_id] = OpenTransaction(connection)
@@ -224,6 +225,8 @@ class WorkflowModel(QueueModel):
                 return
             received.append(TIMED_OUT)
 
+        row = self.snapshot.rows[job_id]
+        was_received = self.harness.query(f"SELECT name FROM brooq_step WHERE job_id = '{job_id}'")
         worker.run_script(attempt, handler)
         if times_out and not self.is_being_sent(job_id):
             self.messages.setdefault(job_id, TIMED_OUT)
@@ -232,7 +235,8 @@ class WorkflowModel(QueueModel):
             assert (received, attempt.outcome.event) == ([self.messages[job_id]], Event.DONE)
         else:
             assert (received, attempt.outcome.receiving, attempt.outcome.refund) == ([], (MESSAGE,), True)
-        self.expect()
+        is_progress = received not in ([], [TIMED_OUT]) and not was_received
+        self.expect(progress=[job_id] if is_progress and (row.attempts, row.requeues) != (1, 0) else [])
 
     @rule()
     def retry_all(self) -> None:

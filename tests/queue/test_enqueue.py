@@ -175,6 +175,8 @@ def test_sync_task_does_not_use_the_async_pool(make_harness: MakeHarness) -> Non
     @queue.task
     def produce_in_own_loop() -> None:
         asyncio.run(queue.aenqueue(brooq.Job("other")))
+        with pytest.raises(brooq.LifecycleError, match=r"use queue\.begin\(\)"):
+            queue.abegin()
 
     harness.start()
     for job_id in harness.add(produce.job(), produce_in_own_loop.job()):

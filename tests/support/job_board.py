@@ -133,6 +133,7 @@ def check_schema_translation() -> None:
 
 def check_worker() -> None:
     with testing.rolled_back(queue) as session:
+        session.add(brooq.Job("post"))
         assert len(testing.drain(session, queue)) == 2
         testing.crash_everywhere(post, session, queue, brooq.Job("post"))
     with queue:

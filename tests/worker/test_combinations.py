@@ -121,8 +121,8 @@ def test_waiting_job_expires_and_starts_its_hook(engine: Engine, start: Start) -
     run_sql(engine, "UPDATE job SET expires_at = now()")
     wait_for(engine, eventually(lambda: job_row(engine, job_id)["hook_id"]), "done")
     assert job_row(engine, job_id)["state"] == "canceled"
-    copy = call(engine, brooq.replay, job_id)
     assert not call(engine, brooq.send, job_id, "go")
+    copy = call(engine, brooq.replay, job_id)
     assert call(engine, brooq.send, copy.id, "go")
 
 

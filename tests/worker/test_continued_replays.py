@@ -116,7 +116,7 @@ def test_wait_starts_again(session: Session, queue: brooq.Queue, cause: str) -> 
     assert copy.result == 1
 
 
-@pytest.mark.parametrize("style", ["gather", "group"])
+@pytest.mark.parametrize("style", ["gather", "group", "after a step", "as a cause"])
 def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue, style: str) -> None:
     names = ["a", "it's \\ b"]
 
@@ -125,8 +125,15 @@ def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue
         with suppress(TimeoutError):
             await claim.areceive("handled", timeout=0)
         waits = [claim.areceive(name, timeout=0) for name in names]
-        if style == "gather":
-            await asyncio.gather(*waits)
+        try:
+            if style != "group":
+                await asyncio.gather(*waits)
+        except TimeoutError as error:
+            if style == "after a step":
+                await claim.astep("notify", int)
+            if style == "as a cause":
+                raise RuntimeError("not approved") from error
+            raise
         async with asyncio.TaskGroup() as group:
             for wait in waits:
                 group.create_task(wait)

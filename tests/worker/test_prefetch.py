@@ -299,6 +299,30 @@ def test_hold_returns_the_jobs_of_its_topic(engine: Engine, make_queue: MakeQueu
     assert len(calls) == 1
 
 
+def test_unwritten_hold_does_not_delay_other_topics(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, workers=2)
+    is_locked = threading.Event()
+    calls: list[None] = []
+    queue.register("other", lambda _: None)
+
+    @queue.task
+    def call() -> None:
+        calls.append(None)
+        is_locked.wait(WAIT_TIMEOUT)
+        raise brooq.Snooze("1h", hold="topic")
+
+    add_jobs(engine, call.job())
+    with queue, engine.connect() as application:
+        eventually(lambda: calls)
+        application.execute(text("SELECT FROM job FOR UPDATE"))
+        is_locked.set()
+        eventually(lambda: (health := queue.health()) and not health.busy)
+        add_jobs(engine, *(call.job() for _ in range(5)), *(brooq.Job("other") for _ in range(10)))
+        eventually(lambda: count_by_state(engine) == {"processing": 1, "pending": 5, "done": 10})
+
+    assert len(calls) == 1
+
+
 def test_hold_returns_the_jobs_of_a_claim_in_progress(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, workers=2)
     is_claimed = threading.Event()

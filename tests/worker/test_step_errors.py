@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import io
 import json
 import math
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from email.message import Message
 from types import ModuleType
 from typing import Any, NoReturn
+from urllib.error import HTTPError
 
 import pydantic
 import pytest
@@ -208,6 +212,32 @@ def test_concurrent_failures_are_retried(session: Session, queue: brooq.Queue, s
     assert bank.calls == ["charge"] * 2
 
 
+def test_outage_of_many_gathered_steps_costs_one_attempt(session: Session, queue: brooq.Queue) -> None:
+    attempts, bank = list[int](), Bank()
+
+    async def call() -> None:
+        if len(attempts) == 1:
+            raise ConnectionError
+
+    async def pay(claim: Claim) -> None:
+        with suppress(Declined):
+            await claim.astep("charge", bank.charge)
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        attempts.append(claim.attempt)
+        tasks = [asyncio.create_task(claim.astep(str(number), call)) for number in range(5)]
+        tasks.append(asyncio.create_task(pay(claim)))
+        try:
+            await asyncio.gather(*tasks)
+        finally:
+            await asyncio.wait(tasks)
+            await claim.astep("clean up", int)
+
+    assert (finish(session, queue, Job("t")), len(attempts)) == ("done", 2)
+    assert bank.calls == ["charge"]  # its task has handled the error
+
+
 @pytest.mark.parametrize("error", [brooq.Snooze("1s"), ExceptionGroup("", [brooq.FailJob()]), brooq.Shutdown()])
 def test_signals_and_interruptions_are_not_stored(session: Session, queue: brooq.Queue, error: BaseException) -> None:
     calls = []
@@ -287,6 +317,14 @@ def test_rebuilt_error_is_like_the_original(error: Exception, attributes: list[s
     assert isinstance(rebuilt, type(error))
     assert (type(rebuilt).__name__, str(rebuilt)) == (type(error).__name__, str(error))
     assert [getattr(rebuilt, name) for name in attributes] == [getattr(error, name) for name in attributes]
+
+
+def test_rebuilt_error_explains_a_missing_attribute() -> None:
+    rebuilt = rebuild_error(encode_error(HTTPError("https://bank.test", 402, "Declined", Message(), io.BytesIO())))
+
+    assert "".join(traceback.format_exception(rebuilt)) == "urllib.error.HTTPError: HTTP Error 402: Declined\n"
+    with pytest.raises(AttributeError, match=r"no attribute 'read'; .* inside the step"):
+        _ = rebuilt.read  # type: ignore[attr-defined]
 
 
 def test_rebuilt_group_has_its_members() -> None:

@@ -182,9 +182,13 @@ class Run:
             self.outcomes.pop(error.name, None)
 
     def restart_wait(self) -> None:
-        """Forget the timeout that has made the job dead."""
-        (name,) = (name for name in self.outcomes if f"'{name}'" in str(self.ended_with))
-        del self.outcomes[name]
+        """Forget the timeout that has made the job dead, if there is one."""
+        error = self.ended_with
+        if isinstance(error, RuntimeError):
+            error = error.__cause__
+        if isinstance(error, TimeoutError):
+            (name,) = (name for name in self.outcomes if f"'{name}'" in str(error))
+            del self.outcomes[name]
 
     def require(self, condition: bool, violation: str) -> None:
         if not condition:  # an exception would only fail the attempt
@@ -236,7 +240,7 @@ def play(session: Session, queue: brooq.Queue, run: Run, data: st.DataObject) ->
         advance(session, "2h")
         if outcome == "dead" or data.draw(st.integers(0, 3), label="cancel") == 3:
             brooq.cancel(session, job.id)
-            if outcome == "dead" and isinstance(run.ended_with, TimeoutError):
+            if outcome == "dead":
                 run.restart_wait()
             job = session.get_one(Job, brooq.replay(session, job.id).id)
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 from uuid import UUID
 
 import pydantic
@@ -20,9 +20,10 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
-from sqlalchemy_brooq.testing import advance, drain, run_job
+from sqlalchemy_brooq.testing import advance, drain, interrupt, run_job
 from tests.support.faults import crash_before_settle
-from tests.support.queues import MakeQueue
+from tests.support.queues import MakeQueue, add_jobs
+from tests.support.waiting import WAIT_TIMEOUT, job_row
 
 T = TypeVar("T")
 ID = UUID(int=7)
@@ -174,6 +175,10 @@ class Receipt(pydantic.BaseModel):
     total: Decimal
     note: str = ""
 
+    @classmethod
+    def fetch(cls) -> Self:
+        return cls(**dict(charge()))
+
 
 class Renamed(pydantic.BaseModel):
     name: str = pydantic.Field(serialization_alias="Name")
@@ -241,6 +246,7 @@ def test_step_returns_its_annotation(session: Session, queue: brooq.Queue, caplo
         gateway,
         gateway.acharge,
         gateway.start,
+        Receipt.fetch,
         partial(Receipt, **dict(charge())),
     ]
 
@@ -269,3 +275,40 @@ def test_json_form_comes_with_one_warning(
     assert "step '0'" in caplog.messages[0]
     assert "step '1'" not in caplog.text
     assert "hunter2" not in caplog.text
+
+
+def test_logs_hide_the_arguments_of_a_partial(
+    session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    def send(claim: Claim, api_key: str) -> None:
+        claim.check()
+
+    queue.register("t", partial(send, api_key="hunter2"))
+    with interrupt(brooq.AttemptTimeout):
+        run_job(session, queue, Job("t"))
+
+    assert ".send, such as attempt_timeout=" in caplog.text
+    assert "hunter2" not in caplog.text
+
+
+def test_shutdown_does_not_release_a_step_that_runs_in_a_thread(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.INTERRUPT_TIMEOUT", 0.3)
+    queue, started, finish = make_queue(engine, shutdown_grace=0), threading.Event(), threading.Event()
+
+    def block() -> None:
+        started.set()
+        finish.wait(WAIT_TIMEOUT)
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        await claim.astep("block", block)
+
+    (job_id,) = add_jobs(engine, Job("t"))
+    queue.start()
+    assert started.wait(WAIT_TIMEOUT)
+    report = queue.stop()
+    finish.set()
+
+    assert (report.abandoned, job_row(engine, job_id)["state"]) == (1, "processing")

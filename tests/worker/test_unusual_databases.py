@@ -16,7 +16,7 @@ from tests.support.commands import invoke
 from tests.support.databases import Admin, fresh_database
 from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.sync_async import MakeHarness
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, job_row
 
 
 def test_connect_listener_may_change_settings(make_harness: MakeHarness) -> None:
@@ -92,11 +92,15 @@ def test_text_that_the_encoding_lacks_does_not_change_an_outcome(
         queue = make_queue(engine)
         queue.register("t", handle, transactional=transactional, keep_result=True, backoff=["1h"])
         add_jobs(engine, *(brooq.Job("t", payload) for payload in ("cancel", "fail", "error", "return")))
+        queue.register("step", lambda claim: claim.step("price", lambda: "5 €"), backoff=["1h"])
+        (step,) = add_jobs(engine, brooq.Job("step"))
 
         with queue:
-            eventually(lambda: count_by_state(engine) == {"canceled": 1, "dead": 1, "failed": 1, "done": 1})
+            eventually(lambda: count_by_state(engine) == {"canceled": 1, "dead": 2, "failed": 1, "done": 1})
 
         with engine.connect() as connection:
-            rows = connection.execute(text("SELECT last_error, attempts, progress ->> 'message' FROM job ORDER BY id"))
+            columns = "last_error, attempts, progress ->> 'message'"
+            rows = connection.execute(text(f"SELECT {columns} FROM job WHERE topic = 't' ORDER BY id"))
             errors = [rf"{name}: 5 \u20ac" for name in ("CancelJob", "FailJob", "ValueError")]
             assert list(map(tuple, rows)) == [*((error, 1, r"5 \u20ac") for error in errors), (None, 1, None)]
+        assert "step 'price' has run, but cannot be stored" in job_row(engine, step)["last_error"]

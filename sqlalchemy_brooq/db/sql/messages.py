@@ -45,7 +45,7 @@ from sqlalchemy_brooq.states import TERMINAL, UNSUCCESSFUL, JobState
 
 _NAME: Final = bindparam("message", type_=Text)
 _PREDECESSORS: Final = bindparam("predecessors", type_=UUID_ARRAY)
-_CLOSED: Final = literal_column("""'"replayed"'::jsonb""", JSONB)
+_TOMBSTONE: Final = literal_column("""'"replayed"'::jsonb""", JSONB)
 """The value of the timeouts that `close_predecessors` inserts. The job has never seen them, so they are not shown."""
 _KEY: Final = MESSAGE.c.job_id, MESSAGE.c.name
 _DUE_ORDER: Final = MESSAGE.c.name, MESSAGE.c.job_id
@@ -81,7 +81,7 @@ def close_predecessors() -> Executable:
     """
     job_id = func.unnest(_PREDECESSORS).column_valued("id")
     existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == job_id, MESSAGE.c.name == _NAME)
-    values = {"job_id": job_id, "name": _NAME, "value": _CLOSED, "timed_out": true(), "resolved": true()}
+    values = {"job_id": job_id, "name": _NAME, "value": _TOMBSTONE, "timed_out": true(), "resolved": true()}
     rows = select(*(value.label(name) for name, value in values.items())).where(~existing.exists())
     closed = insert(MESSAGE).from_select(list(values), materialized(rows))
     return closed.on_conflict_do_nothing().returning(MESSAGE.c.job_id)
@@ -95,7 +95,7 @@ def messages_and_waits(job_id: Any = JOB_ID) -> AnySelect:
 
     Without a message, only ``name`` and ``expires_at`` are set.
     """
-    is_closed = and_(MESSAGE.c.timed_out, MESSAGE.c.value == _CLOSED)
+    is_closed = and_(MESSAGE.c.timed_out, MESSAGE.c.value == _TOMBSTONE)
     message = select(MESSAGE).where(MESSAGE.c.job_id == job_id, ~is_closed).subquery("message")
     wait = select(WAIT).where(WAIT.c.job_id == job_id).subquery("wait")
     name = func.coalesce(message.c.name, wait.c.name).label("name")
