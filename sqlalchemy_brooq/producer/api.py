@@ -43,9 +43,10 @@ from sqlalchemy_brooq.models import (
 )
 from sqlalchemy_brooq.overrides import validate_override
 from sqlalchemy_brooq.payload import encode_payload
-from sqlalchemy_brooq.producer import after_commit, extensions, insert, notify
-from sqlalchemy_brooq.producer import session as orm
+from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
+from sqlalchemy_brooq.producer.orm import after_commit, extensions
+from sqlalchemy_brooq.producer.orm import session as orm
 from sqlalchemy_brooq.producer.replays import find_latest_copy, replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.topics import TopicLike

@@ -30,7 +30,7 @@ from sqlalchemy_brooq.db.errors import sqlstate, standard_errors
 from sqlalchemy_brooq.db.sql.testing import existing_jobs
 from sqlalchemy_brooq.errors import LifecycleError, TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
-from sqlalchemy_brooq.producer.session import expect_discard
+from sqlalchemy_brooq.producer.orm.session import expect_discard
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.testing import schedules
 from sqlalchemy_brooq.util.compat import DRIVER_CONNECTION, shard_router, wrap_connection

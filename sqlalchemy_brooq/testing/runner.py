@@ -25,7 +25,7 @@ from sqlalchemy_brooq.lifespans import Lifespans
 from sqlalchemy_brooq.models import Job, parse_job_id
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.producer.session import get_connection
+from sqlalchemy_brooq.producer.orm.session import get_connection
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults

@@ -27,7 +27,7 @@ from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.outcomes import NEXT_BATCH, Outcome
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.session import get_state
+from sqlalchemy_brooq.producer.orm.session import get_state
 from sqlalchemy_brooq.states import Progress
 from sqlalchemy_brooq.util import short_repr
 

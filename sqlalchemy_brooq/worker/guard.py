@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import has_mark
 from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
-from sqlalchemy_brooq.producer.session import expect_discard
+from sqlalchemy_brooq.producer.orm.session import expect_discard
 from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.eventloop import running_loop

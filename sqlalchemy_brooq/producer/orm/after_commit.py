@@ -18,11 +18,13 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, use_tables
-from sqlalchemy_brooq.producer import extensions, insert, notify
+from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.producer.orm import extensions
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer, shard_router
 from sqlalchemy_brooq.util.log import late_logger
 
+_LOGGER_NAME: Final = "sqlalchemy_brooq.producer.after_commit"  # applications may have configured this name
 _CONNECTIONS: Final = "_brooq_connections"
 """The attribute of a session with the connections of its transaction, by engine."""
 _COMMITTED: Final = "_brooq_committed"
@@ -44,7 +46,7 @@ def add(session: Session, job: Job) -> None:
         enqueue(session, [job])
     except Exception as error:  # noqa: BLE001 - the application's listeners may raise anything
         message = "%r was added after the commit, and could not be enqueued: %s"
-        late_logger(__name__).error(message, job, format_error(error))
+        late_logger(_LOGGER_NAME).error(message, job, format_error(error))
 
 
 def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
@@ -85,7 +87,7 @@ def _begin(session: Session, connection: Connection, topic: str) -> Iterator[Non
         return
     if connection.dialect not in _warned:
         _warned.add(connection.dialect)
-        late_logger(__name__).warning(
+        late_logger(_LOGGER_NAME).warning(
             "a job of topic %s was enqueued after the commit, which is not atomic: a crash in between loses it;"
             " add it before the commit, or in a before_commit listener",
             topic,

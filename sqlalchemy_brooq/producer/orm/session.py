@@ -1,15 +1,4 @@
-"""Session events that make ``session.add(Job(...))`` enqueue a job.
-
-If the flush inserted the jobs, a duplicate idempotency key would abort the application's transaction. So they are
-inserted just before the flush, with ``ON CONFLICT DO NOTHING``, and their objects are made persistent. A rollback makes
-them transient again. An invalid job stays pending and fails every flush, so the other changes cannot commit without it.
-
-A job with an idempotency, unique or debounce key can wait for another transaction, so it is written after the flush.
-All transactions then lock the application's rows first, whether or not they autoflush, and cannot deadlock on the job.
-
-The listeners are registered on the `sqlalchemy.orm.Session` class, so they work in every session without setup. A
-session without jobs pays one ``isinstance()`` per added or changed object, and one dictionary lookup per event.
-"""
+"""Choose the route of each new job, and follow it until the session's transaction ends. See the package's docstring."""
 
 from __future__ import annotations
 
@@ -36,9 +25,10 @@ from sqlalchemy_brooq.models import (
     use_tables,
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
-from sqlalchemy_brooq.producer import after_commit, graph, insert, instances, notify
+from sqlalchemy_brooq.producer import graph, insert, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.uncommitted import UncommittedJobs
+from sqlalchemy_brooq.producer.orm import after_commit, instances
+from sqlalchemy_brooq.producer.orm.uncommitted import UncommittedJobs
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import (
     add_quietly,
@@ -51,6 +41,7 @@ from sqlalchemy_brooq.util.log import late_logger
 
 IndexedRows: TypeAlias = dict[int, insert.InsertParams]
 
+_LOGGER_NAME: Final = "sqlalchemy_brooq.producer.session"  # applications may have configured this name
 _STATE_ATTRIBUTE: Final = "_brooq_state"
 
 
@@ -430,7 +421,7 @@ def _on_add(session: Session, instance: object) -> None:
         return
     if not (session.is_active or session.twophase or after_commit.is_running(session)):
         message = "%r was added while the session is being rolled back, and will be discarded; use queue.enqueue()"
-        late_logger(__name__).warning(message, instance)
+        late_logger(_LOGGER_NAME).warning(message, instance)
     state = get_state(session)
     if not state.has_flush_listener and has_application_listener(session, "before_flush") and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
