@@ -391,23 +391,28 @@ def _insert_or_find(
         return found
 
     for tries in range(MAX_TRIES):
-        if "debounce_key" in rows[0].extra:
-            results.update(_debounce(connection, rows[0]))
-        else:
-            for new in _execute_insert(connection, rows, timestamps):
-                results[new[0]] = InsertResult(new[0], True, *new[1:])
+        is_retry = tries > 0
+        results.update(_write(connection, rows, timestamps))
         if rows := [row for row in rows if row.id not in results]:
             keys = [key for key in sql.LOOKUP_KEYS if any(key in row.extra for row in rows)]
             found = find(sql.find_jobs(*keys, all_columns=load_existing), rows, keys)
             ended = [row for row in rows if row.id not in results and "unique_key" in row.extra]
-            if ended and (tries or any(result.created for result in results.values())):
+            if ended and (is_retry or any(result.created for result in results.values())):
                 find(sql.find_ended_jobs(all_columns=load_existing), ended, ["unique_key"])
-            for row_id in () if tries else _free_expired_keys(connection, rows, found):
-                del results[row_id]
+            if not is_retry:
+                for row_id in _free_expired_keys(connection, rows, found):
+                    del results[row_id]  # so that the row is inserted again
             rows = [row for row in rows if row.id not in results]
         if not rows:
             return results
     raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {CONFLICT_HINT}")
+
+
+def _write(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> dict[UUID, InsertResult]:
+    """Insert or debounce the *rows* of one statement. A row that is skipped because of a conflict has no result."""
+    if "debounce_key" in rows[0].extra:
+        return _debounce(connection, rows[0])
+    return {new[0]: InsertResult(new[0], True, *new[1:]) for new in _execute_insert(connection, rows, timestamps)}
 
 
 def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:

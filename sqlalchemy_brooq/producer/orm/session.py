@@ -432,19 +432,25 @@ def _on_add(session: Session, instance: object) -> None:
         state.added.append(instance)
         return
     try:
-        if _flush_can_insert(instance):
-            get_preparer(session)(instance)
-            state.save(_current_transaction(session), instance)
-            state.left_to_flush.append(instance)
-        elif not object_mapper(instance).relationships and (
-            state.deferred or (conflict_key(instance) and _has_other_changes(session))
-        ):
-            _defer(session, [instance])
-        else:
-            _insert(session, [instance])
+        _route_during_flush(session, instance)
     except Exception:
         state.added.append(instance)  # the next flush tries again
         raise
+
+
+def _route_during_flush(session: Session, job: Job) -> None:
+    """Leave *job* to the ORM's INSERT, defer it to the end of the running flush, or insert it at once."""
+    state = get_state(session)
+    if _flush_can_insert(job):
+        get_preparer(session)(job)  # validates the job
+        state.save(_current_transaction(session), job)
+        state.left_to_flush.append(job)
+    elif object_mapper(job).relationships:
+        _insert(session, [job])
+    elif state.deferred or (conflict_key(job) and _has_other_changes(session)):
+        _defer(session, [job])
+    else:
+        _insert(session, [job])
 
 
 @event.listens_for(Session, "before_flush")
@@ -582,15 +588,17 @@ def _after_soft_rollback(session: Session, ended: SessionTransaction) -> None:
 
 @event.listens_for(Session, "after_transaction_end")
 def _after_transaction_end(session: Session, ended: SessionTransaction) -> None:
-    state = _find_state(session)
-    if state and ended.parent is None and (state.committing or state.added or state.deferred or state.changes):
+    if (state := _find_state(session)) is None:
+        return
+    if ended.parent is None:
         # session.close() rolls back without the rollback events. After a commit, the state has been reset already.
-        state.uncommitted.warn(session, [(connection, changes) for (_, connection), changes in state.changes.items()])
-        state.rollback(session, ended)
-        state.added = state.pending_jobs(session)
-        state.reset()
-    if state and ended.parent is None:
+        if state.committing or state.added or state.deferred or state.changes:
+            written = [(connection, changes) for (_, connection), changes in state.changes.items()]
+            state.uncommitted.warn(session, written)
+            state.rollback(session, ended)
+            state.added = state.pending_jobs(session)
+            state.reset()
         state.before_savepoint.clear()
-    if state and (interruption := state.interruption):
+    if interruption := state.interruption:
         state.interruption = None
         raise interruption
