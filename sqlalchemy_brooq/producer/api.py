@@ -60,7 +60,7 @@ _T = TypeVar("_T")
 MAX_BATCH_JOBS: Final = 10_000
 """How many jobs `enqueue_many` reads before it writes them."""
 MAX_BATCH_CHARS: Final = 2**20
-"""The same limit in characters of payload. It bounds memory use, since the Python objects are many times larger."""
+"""How many characters of payload `enqueue_many` reads before it writes. The Python objects are many times larger."""
 
 _defaults_to_read_committed: Final[WeakKeyDictionary[Dialect, bool]] = WeakKeyDictionary()
 
@@ -72,9 +72,9 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
     """Enqueue *job* in the transaction of *session*.
 
     Afterwards the object is persistent in the session; during a flush it may stay pending until the flush ends. If a
-    job of the topic already holds its key, the object represents that job. If the session already has an
-    object for that job, the new object only receives its id and stays transient. With a ``Connection`` the object
-    always stays transient.
+    job of the topic already holds the same key, the object represents that job. If the session already has an object
+    for that job, the new object only receives its id and stays transient. With a ``Connection`` the object always stays
+    transient.
 
     With autoflush, the session is flushed before a job with a debounce key is written, and for an idempotency or unique
     key if stored objects have changed. In an ``after_commit`` listener, the job is enqueued in its own transaction.
@@ -145,7 +145,7 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
             written = insert.insert_transient(connection, list(group.values()), changes[connection])
             changes[connection].find_table(connection)
             inserted[connection] += written
-            by_index.update(zip(group, written, strict=False))  # the rest are their ancestors
+            by_index.update(zip(group, written, strict=False))  # any further results belong to ancestors
         return [by_index[index] for index in range(len(batch))]
 
     try:
@@ -259,8 +259,9 @@ def replay(
 def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None) -> bool:
     """Store a message for a job in the transaction of *session*. Its handler gets it from `Claim.receive`.
 
-    The job may ask for it earlier or later. If it is waiting for it, it becomes ready when the transaction has
-    committed. This does not lock the job. It waits for another open transaction that has sent the same message.
+    The handler may ask for the message before or after it is sent. A job that is waiting for the message becomes ready
+    when the transaction has committed. The call does not lock the job, but waits for any other open transaction that
+    has sent the same message.
 
     If the job has been replayed, the message goes to its latest copy.
 
@@ -271,8 +272,8 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
         value: Anything that could be a payload.
 
     Returns:
-        Whether this call stored the message; False if the job already has one with this name, its wait for it has
-        timed out, or it is done, dead or canceled and has no copy.
+        Whether this call stored the message; False if the job already has a message with this name, has timed out
+        waiting for it, or is done, dead or canceled and has no copy.
 
     Raises:
         JobNotFound: There is no such job.
@@ -329,7 +330,7 @@ def pause(session: SessionLike, topic: TopicLike, *, by: str | None = None, reas
 def resume(session: SessionLike, topic: TopicLike) -> bool:
     """End the `pause` of *topic*, and the holds on it and its keys, in the transaction of *session*.
 
-    A job that placed a hold with `Snooze` still waits for its own delay. These arguments and the errors are as for
+    A job that placed a hold with `Snooze` still waits for its own delay. The arguments and errors are as for
     `pause`.
 
     Returns:
@@ -356,8 +357,8 @@ def set_limits(
 ) -> bool:
     """Replace the override of the limits of *topic*, in the transaction of *session*.
 
-    Each given limit wins over the one in the topic's code, if there is one. A call without limits removes the override.
-    Workers obey within two seconds of the commit, and jobs that are running continue. The override outlasts restarts.
+    Each given limit takes precedence over the limit in the topic's code. A call without limits removes the override.
+    Workers apply it within two seconds of the commit, and running jobs continue. The override outlasts restarts.
 
     Args:
         session: As for `enqueue`.
@@ -382,7 +383,7 @@ def set_limits(
 def change_limits(
     target: Session | Connection, topic: TopicLike, limits: Mapping[str, Any], attribution: Attribution
 ) -> bool:
-    """Like `set_limits`, but keep the limits of the override that *limits* does not name. ``None`` removes one."""
+    """Change only the named *limits* in the override of *topic*, unlike `set_limits`. ``None`` removes a limit."""
     topic = validate_topic(topic)
     validate_override(limits)
     extensions.announce_write(target)
@@ -470,7 +471,7 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     dialect, changes = connection.dialect, JobChanges()
     require_postgresql(dialect)
     is_single = _defaults_to_read_committed.get(dialect) and not parents_of(job)
-    autocommit = is_single and not has_application_listener(connection.engine, "begin")  # it may use SET LOCAL
+    autocommit = is_single and not has_application_listener(connection.engine, "begin")  # which may use SET LOCAL
     with connection.execution_options(isolation_level="AUTOCOMMIT" if autocommit else READ_COMMITTED).begin():
         result = _enqueue_on_connection(connection, job, changes)
         if dialect not in _defaults_to_read_committed:
@@ -555,7 +556,7 @@ def _enqueue_on_connection(connection: Connection, job: Job, changes: JobChanges
 
 
 def _read_batches(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], orm.IndexedRows]]:
-    """Yield *jobs* in batches, each with the validated rows of the transient ones. A session validates its own jobs."""
+    """Yield *jobs* in batches, with the validated rows of the transient jobs. A session validates its own jobs."""
     prepare = orm.get_preparer(target)
     batch: list[Job] = []
     rows, chars = {}, 0

@@ -21,7 +21,7 @@ def new_ancestors(jobs: Iterable[Job]) -> list[Job]:
     """Return the ancestors of *jobs* that were never enqueued, and are not among *jobs*."""
     found = list(jobs)
     seen, given = set(found), len(found)
-    for job in found:  # also visits the appended ones
+    for job in found:  # also visits the parents that are appended below
         for parent in parents_of(job):
             if isinstance(parent, Job) and parent not in seen and parent.created is None and _is_unsaved(parent):
                 seen.add(parent)
@@ -52,7 +52,8 @@ def cascade(connection: Connection, jobs: list[Job]) -> list[Job]:
                 error = JobNotFound(id_)  # an autoflush can raise it far from the mistake
                 error.add_note("A new job has this id in depends_on or after. To continue without it, expunge it.")
                 raise error
-            jobs.append(parent)  # it was enqueued without a session, which would have reset it after the rollback
+            # The parent's insert was rolled back, and no session has reset its object. Insert it again.
+            jobs.append(parent)
         ancestors += jobs
     return ancestors
 
@@ -63,7 +64,7 @@ def keep_parents(connection: Connection, ids: Collection[UUID]) -> set[UUID]:
 
 
 def reject_cycles(jobs: Iterable[Job]) -> None:
-    """Raise `InvalidJob` if *jobs* wait for each other. Jobs with the same topic and key are one job."""
+    """Raise `InvalidJob` if *jobs* wait for each other. Jobs with the same topic and key count as one job."""
     by_id = {job.id: job for job in jobs}
     nodes = {id_: conflict_key(job) or (job.topic, id_) for id_, job in by_id.items()}
     sorter: TopologicalSorter[tuple[object, ...]] = TopologicalSorter()
@@ -80,7 +81,7 @@ def reject_cycles(jobs: Iterable[Job]) -> None:
 
 
 def parents_first(parents: Mapping[UUID, Iterable[UUID]]) -> list[UUID]:
-    """Return the keys of *parents* in their order, except that each job's parents are moved before it."""
+    """Return the job ids that are the keys of *parents*, in order, but with each job's parents moved before it."""
     unvisited = dict(parents)
     ordered = []
     stack = [(id_, False) for id_ in reversed(unvisited)]
@@ -95,9 +96,12 @@ def parents_first(parents: Mapping[UUID, Iterable[UUID]]) -> list[UUID]:
 
 
 def parent_ids(job: Job, final_ids: Mapping[UUID, UUID]) -> dict[UUID, bool]:
-    """Return the IDs of the parents of *job* in order, and whether each is required. *final_ids* maps duplicates."""
+    """Return the IDs of the parents of *job* in order, and whether each is required.
+
+    *final_ids* maps the ID of a parent that was a duplicate to the ID of the existing row.
+    """
     ids: dict[UUID, bool] = {}
-    for parent, required in parents_of(job).items():  # the required ones come first
+    for parent, required in parents_of(job).items():  # required parents come first
         id_ = _id_of(parent)
         ids.setdefault(final_ids.get(id_, id_), required)
     return ids

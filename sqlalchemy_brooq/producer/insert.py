@@ -53,7 +53,7 @@ MAX_TRIES: Final = 50
 COPY_THRESHOLD: Final = 100
 """The number of rows at which COPY, including its savepoint, becomes faster than INSERT."""
 DEFAULT_MAX_AGE: Final = timedelta(seconds=1)
-"""When a debounced job without a ``delay`` or ``max_delay`` counts as overdue."""
+"""The age at which a debounced job without a ``delay`` or ``max_delay`` counts as overdue."""
 _COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
@@ -99,11 +99,11 @@ class InsertResult(NamedTuple):
 
 
 def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
-    """Return the values to insert for *job*, and validate those that may have changed since it was created.
+    """Return the values to insert for *job*, and validate the values that may have changed since its creation.
 
     Args:
         job: The job.
-        serializer: The engine's ``json_serializer``, or ``None`` for that of the standard library.
+        serializer: The engine's ``json_serializer``, or ``None`` for the standard library's serializer.
 
     Raises:
         InvalidJob: The job has no topic, its id is not a UUID, or it has a value for a column of a subclass.
@@ -123,7 +123,7 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
     extra = {} if _EXTRA_COLUMNS.isdisjoint(values) else _extra_values(values)
     is_key_reusable = "debounce_key" in extra or "unique_key" in extra
     if is_key_reusable and job.created is False and instance_state(job).key is None:
-        # It has the id of the job that had its key, and would be skipped if it is enqueued again after a rollback.
+        # The job was a duplicate and took the id of the existing row. With that id, the insert would skip it again.
         job_id = values["id"] = new_id()
     return InsertParams(
         job,
@@ -173,7 +173,7 @@ def insert_graph(
 
 
 def _needs_no_wakeup(row: InsertParams) -> bool:
-    """Return whether a worker that was notified of the job would have stopped looking by the time that it is due."""
+    """Return whether the job is due so late that a notified worker would have stopped polling for it."""
     delay, available_at = row.extra.get("delay"), row.extra.get("available_at")
     if isinstance(available_at, datetime):
         return available_at > datetime.now(UTC) + _MIN_SCHEDULED_DELAY
@@ -197,13 +197,14 @@ def _has_children(rows: Sequence[InsertParams]) -> bool:
 def _reject_own_key(connection: Connection, rows: Sequence[InsertParams]) -> None:
     """Raise `InvalidJob` if one of *rows* would be dropped as a duplicate of the job whose handler is enqueuing it.
 
-    The claim cannot tell: its job may have ended by now, or be in another schema than *connection* writes to.
+    The key is read from the database, not from the claim: the running job may have ended by now, or be in another
+    schema than *connection* writes to.
     """
     if (claim := running_claim.get()) is None:
         return
     keys = {row.extra["unique_key"] for row in rows if row.topic == claim.topic and "unique_key" in row.extra}
     if keys and connection.scalar(sql.find_held_key(), {"job_id": claim.id}) in keys:
-        raise InvalidJob(  # without the key, which a mask could not hide in last_error
+        raise InvalidJob(  # the message omits the key, which a mask could not hide in last_error
             f"the new job of topic {claim.topic} has the unique_key of the running job, and would be dropped as its"
             " duplicate; to run this job again, raise brooq.Snooze(delay)"
         )
@@ -234,7 +235,7 @@ def insert_rows(
 
 
 def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: JobChanges) -> list[Enqueued]:
-    """Like `insert_graph`, for jobs whose objects stay transient. It uses COPY, and sets ``id`` and ``created``."""
+    """Insert jobs whose objects stay transient, with COPY or `insert_graph`, and set their ``id`` and ``created``."""
     copied = _try_copy(connection, rows)
     inserted = insert_graph(connection, [row for row in rows if row.job not in copied], changes)
     for row in copied.values():
@@ -249,8 +250,8 @@ def insert_transient(connection: Connection, rows: Sequence[InsertParams], chang
 def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
     """Delete jobs that were just inserted.
 
-    In autocommit mode a worker may already have claimed some of them; those are kept. If a foreign key references one
-    of the jobs, all are kept.
+    In autocommit mode a worker may already have claimed some jobs, which are kept. If a foreign key references one of
+    the jobs, none is deleted.
     """
     with savepoint(connection):
         for start in range(0, len(ids), _MAX_STATEMENT_ROWS):
@@ -259,7 +260,7 @@ def delete_inserted(connection: Connection, ids: Sequence[UUID]) -> None:
 
 @cache
 def _subclass_columns(mapper: Mapper[Job]) -> dict[str, Column[Any]]:
-    """Return the columns that the INSERT would omit, by attribute. With joined table inheritance, ``id`` is one."""
+    """Return the columns that a subclass of `Job` adds, by attribute. Joined table inheritance adds an ``id``."""
     own = set(MAPPER.columns)
     return {name: column for name, column in mapper.columns.items() if isinstance(column, Column) and column not in own}
 
@@ -284,7 +285,10 @@ def _extra_values(values: Mapping[str, Any]) -> dict[str, Any]:
 def _insert_parents_first(
     connection: Connection, rows: Sequence[InsertParams], options: Mapping[str, bool]
 ) -> list[InsertResult]:
-    """Like `insert_rows`. A parent with a key may be a duplicate, so its children wait until its id is known."""
+    """Insert *rows* like `insert_rows`, but each parent before its children.
+
+    A parent with a conflict key may be a duplicate, so its children go into a later statement, when its id is known.
+    """
     by_id: dict[UUID, InsertParams] = {}
     parents = {row.id: graph.parent_ids(row.job, {}) for row in rows if by_id.setdefault(row.id, row) is row}
     groups: list[dict[UUID, InsertParams]] = [{}]
@@ -306,7 +310,7 @@ def _insert_parents_first(
 def _insert_and_keep(
     connection: Connection, rows: Sequence[InsertParams], parent_ids: Collection[UUID], options: Mapping[str, bool]
 ) -> dict[UUID, InsertResult]:
-    """Insert *rows*. A parent that turns out to be a duplicate is locked like one that was given by id."""
+    """Insert *rows*. If a parent is a duplicate, keep retention from deleting the existing row."""
     results: dict[UUID, InsertResult] = {}
     for _ in range(MAX_TRIES):
         results.update(zip((row.id for row in rows), insert_rows(connection, rows, **options), strict=True))
@@ -326,7 +330,8 @@ def _lock_order(row: InsertParams) -> tuple[str, ...]:
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
     """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts.
 
-    The others keep the start of the transaction, up to the first of their topic that has to follow such a row.
+    A row without that key gets one too if its parent has got one, and so do all later rows of its topic. The remaining
+    rows keep the default, which is the start of the transaction.
     """
     if len(rows) == 1 or not any("concurrency_key" in row.extra for row in rows):
         return rows
@@ -376,11 +381,11 @@ def _insert_or_find(
 ) -> dict[UUID, InsertResult]:
     """Insert *rows* and look up the conflicting ones. Retry if a conflicting row gives up its key in between.
 
-    Jobs with a unique key may end so quickly that this happens in every try. And after other rows were inserted, a
-    retry would lock keys out of order, and could deadlock. In these cases the result is the job that has ended, of
-    which the row was a duplicate when its insert was skipped.
+    A row whose unique key was given up is retried at most once, because short jobs could give it up in every try. It is
+    not retried at all if other rows were inserted, because locking keys out of order could deadlock. Its result is then
+    the job that held the key during the insert, and has ended since.
 
-    A job that has expired will never run, so it is canceled to free its unique key.
+    An expired job that holds a unique key will never run, so it is canceled to free the key.
     """
     results: dict[UUID, InsertResult] = {}
 
@@ -433,10 +438,10 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
 
 
 def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:
-    """Insert *row*, or update the waiting job with its debounce key. There is no result if its id exists.
+    """Insert *row*, or update the waiting job with its debounce key. Return nothing if the row's id exists.
 
-    Producers that take turns would keep that job locked, and so unclaimed, for ever. If one of them has it locked when
-    it is overdue, it gives up its key, and runs after this transaction.
+    Workers skip a locked job, so producers that update it in turns could keep it from ever running. If the job is
+    overdue and locked by another producer, its key is therefore removed, and it runs after this transaction.
     """
     max_age = row.extra["max_delay"] or DEFAULT_MAX_AGE
     starved_id = connection.scalar(
@@ -455,7 +460,7 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
 
 
 def _release_debounce_key(connection: Connection, job_id: UUID) -> bool:
-    """Remove the key of a starved job, unless its topic is known to be paused. Return whether it was removed."""
+    """Remove the key of a starved job, unless its topic is known to be paused. Return whether the key was removed."""
     sees_pauses = _is_granted(connection, "SELECT", PAUSE.name)
     return connection.scalar(sql.release_debounce_key(unless_paused=sees_pauses), {"job_id": job_id}) is not None
 
@@ -463,7 +468,7 @@ def _release_debounce_key(connection: Connection, job_id: UUID) -> bool:
 def _free_expired_keys(connection: Connection, rows: Sequence[InsertParams], found: Sequence[Any]) -> set[UUID]:
     """Cancel the expired jobs that `sql.find_jobs` has *found*, and return the ids of the *rows* whose key is now free.
 
-    Locked jobs are skipped. No other transaction can have the key of the rest, so a second insert cannot deadlock.
+    Locked jobs are skipped. No other transaction can take a key that is freed here, so the retry cannot deadlock.
     """
     unique = {row.id for row in rows if "unique_key" in row.extra}
     holders = {old.given: old.id for old in found if old.given in unique and old.is_expired and old.given != old.id}
@@ -475,7 +480,7 @@ def _free_expired_keys(connection: Connection, rows: Sequence[InsertParams], fou
 
 
 def _is_granted(connection: Connection, privilege: str, table_name: str) -> bool:
-    """Return whether the role has *privilege*. A producer needs few, and a denial would abort its transaction."""
+    """Return whether the role has an optional *privilege*. A denied statement would abort the transaction."""
     return bool(connection.scalar(has_privilege(translated_schema(connection), table_name, privilege)))
 
 
@@ -499,7 +504,7 @@ class _IncompleteCopyError(Exception):
 
 
 def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job, InsertParams]:
-    """Write the rows that COPY can handle, if there are enough of them. Return them by job.
+    """Write the rows that COPY can handle, if there are enough of them. Return the written rows by job.
 
     COPY fails if an id exists, since it cannot skip conflicts, and if the table has row-level security. Nothing is
     written then, and the caller falls back to INSERT, which succeeds or raises a regular SQLAlchemy error.
@@ -507,7 +512,7 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
     basic = {row.job: row for row in rows if not row.extra}
     if len(basic) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
         return {}
-    # A graph is validated before anything is written, and of several rows with one id, the first has to be inserted.
+    # Use INSERT for a graph, which must be validated before any write, and for repeated ids, where the first row wins.
     if _has_children(rows) or len({row.id.int for row in rows}) < len(rows):
         return {}
     _reject_own_key(connection, rows)

@@ -1,11 +1,11 @@
 """Tell workers about the jobs that a transaction has enqueued and canceled.
 
-Other processes get a ``NOTIFY``, and the subscribers in this one are called. Both are hints that may get lost, so
+Other processes get a ``NOTIFY``, and the subscribers in this process are called. Both are hints that may get lost, so
 workers also poll.
 
 ``NOTIFY`` is sent after the commit, in a transaction of its own. A transaction that notifies holds a server-wide lock
-until its commit is flushed, and this one has nothing to flush. Only a ``Connection`` notifies inside its transaction,
-because it has no event after the commit.
+until its commit is flushed, and a transaction without writes has nothing to flush. Only a ``Connection`` notifies
+inside its transaction, because it has no event after the commit.
 """
 
 from __future__ import annotations
@@ -52,10 +52,10 @@ class JobChanges:
     wakes_resolver: bool = False
     """Whether the resolver has work: some of the new jobs have parents, or a message was sent."""
     tables: set[int] = field(default_factory=set)
-    """The OIDs of the job tables that were written. After the commit, the ``search_path`` may find another one."""
+    """The OIDs of the job tables that were written. After the commit, the ``search_path`` may find another table."""
 
     def count(self, topic: str, *, created: bool, scheduled: bool = False) -> None:
-        """Record that a job of *topic* was enqueued. Workers are not told of one that is *scheduled* for later."""
+        """Record that a job of *topic* was enqueued. Workers are not notified of a job *scheduled* for later."""
         self.counts[topic, created] += 1
         if created and not scheduled:
             self.topics.add(topic)
@@ -69,7 +69,7 @@ class JobChanges:
         self.tables |= other.tables
 
     def find_table(self, connection: Connection) -> None:
-        """Look up the job table, unless a statement has reported it. Call this in the transaction that wrote it."""
+        """Look up the OID of the job table, unless an insert has returned it. Call this before the commit."""
         if not self.tables and self.wakeups():
             self.tables.update(connection.scalars(job_table_oid(), {"schema": translated_schema(connection)}))
 
@@ -88,8 +88,8 @@ Subscriber = Callable[[JobChanges, str | None], object]
 def subscribe(callback: Subscriber) -> Callable[[], object]:
     """Call *callback* after each commit in this process that changed jobs. Return a function that unsubscribes.
 
-    It gets the changes and the `translated_schema`, and must be fast. Its exceptions are logged. For a ``Connection``
-    without a session it is called just before the commit, when other transactions cannot see the rows yet.
+    The callback gets the changes and the `translated_schema`, and must be fast. Its exceptions are logged. For a
+    ``Connection`` without a session, it is called just before the commit, when the rows are not visible yet.
     """
     token = object()
     _subscribers[token] = callback
@@ -98,7 +98,7 @@ def subscribe(callback: Subscriber) -> Callable[[], object]:
 
 @contextmanager
 def transaction(transactions: Transactions, *, throttle: bool = False) -> Iterator[tuple[Connection, JobChanges]]:
-    """Yield a connection in a new transaction, and changes to fill in. They are reported after the commit."""
+    """Yield a connection in a new transaction, and the `JobChanges` to report after its commit."""
     changes = JobChanges()
     with transactions() as connection:
         yield connection, changes
@@ -150,7 +150,7 @@ def _send(transactions: Transactions, notifications: list[dict[str, Any]], diale
 
 @contextmanager
 def _ignore_failure(dialect: Dialect) -> Iterator[None]:
-    """Suppress the error of a notification, and log it unless the previous one failed too."""
+    """Suppress the error of a notification, and log it unless the previous notification failed too."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 - the application's listeners may raise anything
@@ -170,12 +170,12 @@ class _ConnectionState:
         self._savepoints: list[int] = []
         """The length of `_changes` at the start of each open savepoint."""
         self._untracked_start = 0
-        """The same for savepoints that were opened before the listeners were registered."""
+        """The length of `_changes` to return to if a savepoint that is older than the listeners is rolled back."""
 
     def add(self, connection: Connection, changes: JobChanges) -> None:
         """Add *changes*, and register the listeners that the current transaction needs.
 
-        Registering is slow, so it is done on demand. It cannot be done on the engine, which other threads may be using.
+        Registering is slow, so it is done on demand. The engine's listeners must not change while threads use it.
         """
         if not self._events:
             self._listen(connection, commit=self._commit, rollback=self._reset)
@@ -222,7 +222,7 @@ class _ConnectionState:
                 end_savepoint()
         except BaseException as error:
             if sqlstate(error) == IN_FAILED_TRANSACTION:
-                return  # the application has aborted it
+                return  # an earlier error of the application has aborted the transaction
             connection.invalidate()  # SQLAlchemy assumes that a failed commit has ended the transaction
             raise
         _publish(connection, changes)
@@ -231,7 +231,7 @@ class _ConnectionState:
         _publish(connection, self._reset())  # PostgreSQL cannot prepare a transaction that has executed NOTIFY
 
 
-# These need no lock, which a fork could leave locked: every access is a single dictionary operation.
+# Every access to these collections is a single operation, so they need no lock, which a fork could leave locked.
 _sent_at: Final[WeakKeyDictionary[Dialect, dict[tuple[int, str], float]]] = WeakKeyDictionary()
 _failing: Final[WeakSet[Dialect]] = WeakSet()
 _subscribers: Final[dict[object, Subscriber]] = {}

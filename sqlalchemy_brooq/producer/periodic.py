@@ -29,12 +29,12 @@ from sqlalchemy_brooq.util.ticks import Ticks
 
 ERROR_RETRY_DELAY: Final = timedelta(minutes=1)
 MIN_CATCH_UP: Final = timedelta(seconds=1)
-"""Every tick is fired slightly late, which must not count as missing it."""
+"""The lower limit of ``catch_up``. Every tick is fired slightly late, which must not count as missing it."""
 _DEFAULT_CATCH_UP: Final = HandlerOptions().catch_up
 
 
 class Plan(NamedTuple):
-    """The jobs to enqueue for a row of `sql.lock_all`, and its new values."""
+    """The jobs to enqueue for a schedule's row from `sql.lock_all`, and the new values of that row."""
 
     row: Any
     jobs: Sequence[InsertParams]
@@ -51,13 +51,13 @@ def declaration_parameters(declarations: Sequence[Declaration]) -> dict[str, lis
 def plan_ticks(
     connection: Connection, rows: Rows, *, limit: int | None = None, ahead: timedelta = timedelta(0)
 ) -> Iterator[Plan]:
-    """Yield a plan for each of the locked *rows*.
+    """Yield a plan for each locked schedule in *rows*.
 
     Args:
         connection: The connection that holds the locks.
         rows: Rows of `sql.lock_all`.
         limit: The maximum number of jobs per row. A row with more ticks stays due.
-        ahead: How much time a test skips.
+        ahead: How far the test helpers have advanced the clock.
     """
     unfinished = unfinished_jobs(connection, [row for row in rows if row.overlap == "skip"])
     for row in rows:
@@ -68,8 +68,8 @@ def plan_ticks(
 
 
 def unfinished_jobs(connection: Connection, rows: Rows) -> set[UUID]:
-    """Return the IDs of the unfinished jobs among those that the locked *rows* remember."""
-    # A separate statement, because the locking one cannot see the jobs of a transaction that committed meanwhile.
+    """Return the IDs of the unfinished jobs that the locked schedules in *rows* have recorded as their last jobs."""
+    # A separate statement, because the locking statement cannot see jobs that were committed after it began.
     ids = [job_id for row in rows for job_id in _job_ids(row)]
     return set(connection.scalars(sql.unfinished_jobs(), {"ids": ids})) if ids else set()
 
@@ -88,12 +88,12 @@ def fire(connection: Connection, plans: list[Plan], changes: JobChanges) -> None
 
 
 def prepare_job(row: Any, tick: datetime) -> InsertParams:
-    """Return the job for a tick of *row*, or raise `InvalidJob`."""
+    """Return the job for a *tick* of the schedule *row*, or raise `InvalidJob`."""
     headers, options = json.loads(row.headers or "null"), json.loads(row.job_options or "{}")
     with without_enqueue_hooks():
         job = Job(row.topic, priority=row.priority, headers=headers, on_failure=row.on_failure, **options)
     job.meta = {**(job.meta or {}), "schedule": row.name, "scheduled_at": tick.astimezone(UTC).isoformat()}
-    return prepare(job, None)._replace(payload=row.payload)  # decoding it could change its numbers
+    return prepare(job, None)._replace(payload=row.payload)  # decoding the payload could change its numbers
 
 
 def _job_ids(row: Any) -> list[UUID]:
@@ -102,7 +102,7 @@ def _job_ids(row: Any) -> list[UUID]:
 
 def _plan(row: Any, unfinished: Collection[UUID], limit: int | None, ahead: timedelta) -> Plan:
     ticks, catch_up = _read_timing(row)
-    if catch_up == _DEFAULT_CATCH_UP:  # or a test that skips a week would get a weekly tick only on some days
+    if catch_up == _DEFAULT_CATCH_UP:  # otherwise a test that skips a week could miss a weekly tick
         catch_up += ahead
     now = max(row.as_of.astimezone(UTC), row.since.astimezone(UTC)) + ahead
     start = max(row.since.astimezone(UTC), now - max(catch_up, MIN_CATCH_UP))
@@ -127,7 +127,10 @@ def _read_timing(row: Any) -> tuple[Ticks, timedelta]:
 
 
 def _plan_retry(row: Any, error: Exception) -> Plan:
-    """Report *error* and keep the ticks, since the cause may be elsewhere, such as this host's time zone database."""
+    """Log *error*, and return a plan that retries the schedule later.
+
+    The ticks are kept, because the cause may be outside of the row, such as this host's time zone database.
+    """
     message = format_error(error)
     if message != row.last_error:
         extra = {"event": LogEvent.SCHEDULE_FAILED.value, "topic": row.topic}
@@ -136,7 +139,7 @@ def _plan_retry(row: Any, error: Exception) -> Plan:
 
 
 def _is_rejected(error: Exception) -> bool:
-    return is_row_rejected(error) or isinstance(error, BrooqError)  # the latter if a trigger drops the row
+    return is_row_rejected(error) or isinstance(error, BrooqError)  # BrooqError if a trigger drops the row
 
 
 def _advance(connection: Connection, plans: Sequence[Plan]) -> None:

@@ -1,7 +1,7 @@
 """Enqueue the jobs that an ``after_commit`` listener adds, as is usual with a broker.
 
-The session cannot write them any more, so they get a transaction of their own. It runs on the connection that the
-session still holds: that has the session's options, and the pool may have no other.
+The session has committed, so these jobs get a transaction of their own. It runs on the connection that the session
+still holds, because that connection has the session's execution options, and the pool may be exhausted.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from sqlalchemy_brooq.util.log import late_logger
 
 _LOGGER_NAME: Final = "sqlalchemy_brooq.producer.after_commit"  # applications may have configured this name
 _CONNECTIONS: Final = "_brooq_connections"
-"""The attribute of a session with the connections of its transaction, by engine."""
+"""The name of the session attribute that holds the connections of the transaction, by engine."""
 _COMMITTED: Final = "_brooq_committed"
-"""The attribute that a session has between the commit of a transaction or savepoint and its end."""
+"""The name of a session attribute that exists between the commit of a transaction or savepoint and its end."""
 
 _warned: Final[WeakSet[Dialect]] = WeakSet()
 
@@ -81,7 +81,7 @@ def _connect(session: Session, bind: Engine | Connection) -> Iterator[Connection
 
 @contextmanager
 def _begin(session: Session, connection: Connection, topic: str) -> Iterator[None]:
-    if connection.in_transaction():  # the session has committed a savepoint, or has joined this transaction
+    if connection.in_transaction():  # the session has committed a savepoint, or has joined an outer transaction
         with insert.savepoint(connection):
             yield
         return

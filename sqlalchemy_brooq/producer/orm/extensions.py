@@ -16,7 +16,7 @@ from sqlalchemy_brooq.util.compat import execute_with_listener
 _EMPTY_UPDATE: Final = update(Job).where(false()).values(topic=Job.topic)
 _announcing: Final = ContextVar("brooq_announcing", default=False)
 _transactions: Final[WeakKeyDictionary[Connection, ref[SessionTransaction]]] = WeakKeyDictionary()
-"""The latest transaction of a session that has used each connection."""
+"""The session transaction that has last used each connection."""
 
 
 class _Announced(Exception):  # noqa: N818
@@ -26,12 +26,12 @@ class _Announced(Exception):  # noqa: N818
 def announce_write(target: Session | Connection) -> None:
     """Tell the ``do_orm_execute`` listeners of a session, or of a connection's session, that it will write jobs.
 
-    Our statements run on the session's connection, where its extensions do not see them. zope.sqlalchemy would take
-    the transaction for read-only, and roll it back. So the listeners are shown an UPDATE of no rows. It is never sent,
-    because it would cost a round trip and need a privilege.
+    Our statements run on the session's connection, where its extensions do not see them. zope.sqlalchemy would treat
+    the transaction as read-only, and roll it back. So the listeners are shown an UPDATE of no rows. That UPDATE is
+    never sent, because it would cost a round trip and need a privilege.
     """
     session = target if isinstance(target, Session) else _find_session(target)
-    if session is None or _announcing.get():  # the latter if one of the listeners is enqueuing
+    if session is None or _announcing.get():  # a listener that enqueues a job must not be called again
         return
     token = _announcing.set(True)
     try:

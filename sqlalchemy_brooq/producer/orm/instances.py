@@ -59,7 +59,7 @@ def find_loaded(session: Session, mapper: Mapper[Any], job_id: UUID, shard: Any)
 
 
 def find_referenced(session: Session, jobs: Collection[Job]) -> set[Job]:
-    """Return those of *jobs* whose rows the next flush needs, because other objects have them or their ids."""
+    """Return the *jobs* whose rows the next flush needs, because a relationship or a column refers to them."""
     found = {
         job for job in jobs if any(job.__dict__.get(each.key) for each in instance_state(job).mapper.relationships)
     }
@@ -134,7 +134,7 @@ def _make_persistent(session: Session, job: Job) -> None:
     state = instance_state(job)
     relationship_changes = {name: old for name, old in original_values(state).items() if name not in _COLUMNS}
     job.__dict__[LAST_TOPIC] = job.__dict__.get("topic", "?")
-    # Adding a pending job has cascaded already. Doing so again would add objects that the application has left out.
+    # A pending job has cascaded already. A second cascade would add objects that the application has left out.
     hidden = [name for name in relationship_changes if state.pending and name in job.__dict__]
     make_transient(job)  # unlike expunge(), it does not cascade
     make_transient_to_detached(job)
@@ -143,7 +143,7 @@ def _make_persistent(session: Session, job: Job) -> None:
         add_quietly(session, job)
     finally:
         job.__dict__.update(related)
-    if relationship_changes:  # the flush still has to write these
+    if relationship_changes:  # the flush still has to write the relationships
         original_values(state).update(relationship_changes)
         flag_dirty(job)
 

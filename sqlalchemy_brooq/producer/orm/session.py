@@ -48,18 +48,20 @@ _STATE_ATTRIBUTE: Final = "_brooq_state"
 class SessionState:
     """The jobs in a session's transaction: what to insert, what to report on commit and what to undo on rollback.
 
-    It becomes an attribute of the session when that first handles a job. ``Session.info`` belongs to the application,
-    which may clear it or copy it to another session.
+    The state becomes an attribute of the session with its first job. It is not kept in ``Session.info``, which the
+    application may clear or copy to another session.
     """
 
     def __init__(self, session: Session) -> None:
         self.uncommitted = UncommittedJobs(session)
         self.committing = False
+        """Whether the outermost transaction is being committed."""
         self.interruption: BaseException | None = None
-        """A cancellation that arrived after the commit. It is raised when the transaction has ended."""
+        """A task cancellation or Ctrl-C while workers were being notified. It is raised when the transaction ends."""
         self.has_flush_listener = False
+        """Whether `_insert_added` is registered on the session itself, to run after the application's listeners."""
         self.past_insert = True
-        """Whether the running flush is past `_insert_added`. True at first, for a state created during a flush."""
+        """Whether a flush is between `_insert_added` and `_after_flush`. True at first: a flush may be running."""
         self.added: list[Job] = []
         """Jobs to insert before the next flush."""
         self.deferred: list[Job] = []
@@ -73,9 +75,11 @@ class SessionState:
         self.rolled_back: list[object] = []
         """Objects of any class that a rollback has made transient."""
         self.synchronized: WeakKeyDictionary[Job, tuple[SessionTransaction, set[str]]] = WeakKeyDictionary()
-        """Objects that `synchronize` has updated, with the names of the attributes."""
+        """Jobs that `synchronize` has updated, with the attributes that a rollback must expire."""
         self.changes: defaultdict[tuple[SessionTransaction, Connection], JobChanges] = defaultdict(JobChanges)
+        """What to report to the workers on commit, by transaction or savepoint and by connection."""
         self._snapshots: WeakKeyDictionary[Job, tuple[SessionTransaction, dict[str, Any]]] = WeakKeyDictionary()
+        """The attributes of each inserted job before its insert, which a rollback restores."""
 
     def pending_jobs(self, session: Session) -> list[Job]:
         """Return the pending jobs in the order in which they were added."""
@@ -117,7 +121,7 @@ class SessionState:
             del self.changes[key]
 
     def reset(self) -> None:
-        """Prepare for the next transaction."""
+        """Forget the transaction that has ended. The `added` jobs are kept for the next one."""
         self.committing = False
         for collection in (self.deferred, self.left_to_flush, self.replacements, self.rolled_back, self.changes):
             collection.clear()
@@ -130,7 +134,7 @@ def enqueue(session: Session, job: Job) -> Enqueued:
     """Insert *job* now and make it persistent in *session*.
 
     With autoflush, jobs that were added earlier are inserted first. During a flush, a job that cannot conflict is left
-    to the flush, and stays pending until it ends.
+    to the ORM's INSERT, and stays pending until the flush ends.
     """
     is_new = job not in session
     if not instance_state(job).transient:
@@ -149,7 +153,7 @@ def enqueue(session: Session, job: Job) -> Enqueued:
 
 
 def insert_pending(session: Session, jobs: Collection[Job]) -> set[Job]:
-    """Autoflush, and insert those of *jobs* that are pending in *session*. Return those for which a row was created."""
+    """Autoflush, and insert the *jobs* that are pending in *session*. Return the jobs that got a new row."""
     for job in jobs:
         if instance_state(job).session_id is not None and job not in session:
             session.add(job)  # raises, because the object belongs to another session
@@ -173,13 +177,13 @@ def synchronize(session: Session, job_id: UUID, shard: Any, **values: Any) -> No
 def get_connection(target: Session | Connection, job: Job | None = None) -> Connection:
     """Return the connection to the database that has the job table, or to the shard of *job*.
 
-    Statements run on it instead of ``session.execute()`` to bypass the session's events, autoflush and loader criteria.
+    Unlike ``session.execute()``, the connection bypasses the session's events, autoflush and loader criteria.
     """
     if not isinstance(target, Session):
         return target
     if job is None or (route := shard_router(target)) is None:
         return target.connection(bind_arguments=BIND_ARGUMENTS)
-    # This is how a flush routes an object. ShardedSession neither begins a transaction nor a savepoint for it.
+    # Choose the shard as a flush does. ShardedSession's router begins neither a transaction nor a savepoint.
     if not target.in_transaction():
         target.begin()
     return target.connection(bind_arguments={"bind": route(MAPPER, job)})
@@ -219,7 +223,7 @@ def get_preparer(target: Session | Connection) -> Callable[[Job], insert.InsertP
 def get_serializer(target: Session | Connection) -> Serializer | None:
     """Return the ``json_serializer`` of the engine that is used for jobs, without connecting."""
     bind = target.get_bind(**BIND_ARGUMENTS) if isinstance(target, Session) else target
-    use_tables(bind.dialect)  # every way of enqueuing gets here before it sends SQL
+    use_tables(bind.dialect)  # every entry point calls this function before it sends SQL
     return json_serializer(bind.dialect)
 
 
@@ -253,35 +257,38 @@ def _jobs_to_autoflush(session: Session) -> list[Job]:
 
 
 def _flush_before_keys(session: Session, jobs: Collection[Job]) -> set[Job]:
-    """Autoflush if a key is about to be written with *jobs*. Return those of them that the flush has written."""
+    """Autoflush if inserting *jobs* would write a conflict key, so that the application's rows are locked first.
+
+    Return the *jobs* that the flush has written.
+    """
     unsaved = [job for job in jobs if instance_state(job).key is None]
     written = [*_jobs_to_autoflush(session), *unsaved, *graph.new_ancestors(unsaved)]
     if not (_can_autoflush(session) and any(map(conflict_key, written))):
         return set()
     if not (session.dirty or session.deleted or any(job.debounce_key for job in written)):
-        return set()  # new objects lock no shared rows, and one of them may be waiting for the id of this job
+        return set()  # new objects lock no shared rows, and one of them may still need the id of a job
     pending = {job for job in unsaved if job in session}
     if instances.find_referenced(session, [job for job in unsaved if job not in pending]):
-        return set()  # the flush would miss its row
+        return set()  # an object refers to a job outside of the session, whose row the flush would not find
     session.flush()
     return pending.union(job for job in unsaved if job in session)
 
 
 def _has_other_changes(session: Session) -> bool:
-    """Return whether the flush has something to write besides new jobs. If not, it ends without further events."""
+    """Return whether the flush has more to write than new jobs. Otherwise it fires no ``after_flush`` event."""
     return bool(session.deleted or session.dirty) or not all(isinstance(instance, Job) for instance in session.new)
 
 
 def _find_needed(session: Session, jobs: Collection[Job]) -> list[Job]:
-    """Return those of *jobs* that must be written before the flush, and those whose order relative to them matters."""
+    """Return the *jobs* that cannot be deferred: the jobs that other objects refer to, and their related jobs."""
     return _find_related(jobs, instances.find_referenced(session, jobs))
 
 
 def _find_related(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
-    """Return those of *jobs* that must be written together with *others*.
+    """Return the *jobs* that must be written together with *others*, including *others* themselves.
 
-    These are *others*, their parents, and the jobs that have a key in common with one of those, and so on. A parent's
-    id counts as a key, because it changes if the parent is a duplicate.
+    Two jobs are related if one is the parent of the other or if they have a key in common, directly or through further
+    jobs. A parent's id counts as a key, because it changes if the parent is a duplicate.
     """
 
     def keys(job: Job) -> set[object]:
@@ -305,7 +312,7 @@ def _find_related(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
 
 
 def _defer(session: Session, jobs: Collection[Job]) -> None:
-    """Leave the pending *jobs* to the end of the flush. They are checked now: a later error would roll it back."""
+    """Leave the pending *jobs* to the end of the flush. Validate them now: an error in the flush would roll it back."""
     rows = dict(enumerate(map(get_preparer(session), jobs)))
     if any(parents_of(job) or job.unique_key for job in jobs):
         for connection, group in group_by_connection(session, rows).items():
@@ -326,7 +333,7 @@ def _insert(session: Session, jobs: Collection[Job]) -> None:
 
 def _insert_rows(session: Session, connection: Connection, rows: list[insert.InsertParams]) -> None:
     state = get_state(session)
-    # Fetch no values that the running commit is about to expire.
+    # Do not fetch values that the running commit is about to expire.
     timestamps = not (state.committing and session.expire_on_commit and not session.twophase)
     load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
     transaction = _current_transaction(session)
@@ -425,7 +432,7 @@ def _on_add(session: Session, instance: object) -> None:
     state = get_state(session)
     if not state.has_flush_listener and has_application_listener(session, "before_flush") and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
-        # `session.new`, and can change them or add more. Registering is slow, so it is skipped if there are none.
+        # `session.new`, and can change them or add more. Registering is slow, so sessions without listeners skip it.
         event.listen(session, "before_flush", _insert_added)
         state.has_flush_listener = True
     if not (is_flushing(session) and state.past_insert):
@@ -502,8 +509,8 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
     if transaction.nested and transaction.parent and not is_flushing(session):
         for job in [instance for instance in session.new if isinstance(instance, Job)]:
             get_state(session).before_savepoint.setdefault(job, transaction.parent)
-    # Fires when a flush starts to execute. If a listener runs `order.job = Job(...)`, the job is added before the
-    # attribute is set, so the reference is only known now.
+    # This event also fires when a flush starts to execute. If a listener runs `order.job = Job(...)`, the job is added
+    # before the attribute is set, so the reference is only known now.
     if (state := _find_state(session)) and is_flushing(session):
         if state.deferred:
             _insert_deferred(session, _find_needed(session, state.deferred))
@@ -529,7 +536,8 @@ def _after_flush(session: Session, _context: object) -> None:
 
 @event.listens_for(Session, "after_flush_postexec")
 def _after_flush_postexec(session: Session, _context: object) -> None:
-    if (state := _find_state(session)) and state.deferred:  # the session's first job, from an after_flush listener
+    # If an after_flush listener adds the session's first job, that job is deferred after `_after_flush` has run.
+    if (state := _find_state(session)) and state.deferred:
         _insert_deferred(session, state.deferred)
 
 
@@ -537,6 +545,7 @@ def _after_flush_postexec(session: Session, _context: object) -> None:
 def _before_commit(session: Session) -> None:
     if state := _find_state(session):
         # The rollback of a savepoint expunges all pending objects, even those that were added before it began.
+        # Add such jobs again.
         for job in list(state.before_savepoint):
             if instance_state(job).transient and job.created is not False:  # a duplicate may be expunged too
                 session.add(job)
@@ -550,13 +559,13 @@ def _after_commit(session: Session) -> None:
         committed: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
         for (_, connection), changes in state.changes.items():
             committed[connection].merge(changes)
-        unwritten = [*state.deferred, *state.pending_jobs(session)]  # such as those added after session.prepare()
+        unwritten = [*state.deferred, *state.pending_jobs(session)]  # such as jobs added after session.prepare()
         state.uncommitted.is_end_intended = True
         state.reset()
         try:
             for connection, changes in committed.items():
                 notify.report(connection, changes)
-        except BaseException as error:  # noqa: BLE001 - it would skip the application's listeners, and wedge the session
+        except BaseException as error:  # noqa: BLE001 - raising would skip other listeners and break the session
             state.interruption = error
         for job in unwritten:
             after_commit.add(session, job)

@@ -1,4 +1,4 @@
-"""Warn when closing a session discards its jobs, which is what becomes of a ``delay()`` after the commit.
+"""Warn when a session is closed with uncommitted jobs, such as a job that was added after the last commit.
 
 ``session.close()`` expunges all objects and rolls back, without the events of a rollback.
 """
@@ -28,13 +28,13 @@ class UncommittedJobs:
     def __init__(self, session: Session) -> None:
         self.is_end_intended = False
         """Whether the transaction ends on purpose, as by a commit or a rollback."""
-        self._identity_map = ref(session.identity_map)  # SQLAlchemy relies on a closed one being freed
+        self._identity_map = ref(session.identity_map)  # weak, so that closing the session frees the map
         self._unwritten_topics: set[str] = set()
         self._autocommitting: set[Connection] = set()
         self._task = _current_task()
 
     def note_write(self, connection: Connection) -> None:
-        """Record the mode of a *connection* that writes jobs. It is closed by the time that `warn` is called."""
+        """Record whether *connection*, which writes jobs, is in autocommit mode. It is closed before `warn` runs."""
         if not connection.closed and is_autocommit(connection):
             self._autocommitting.add(connection)
 
@@ -45,7 +45,7 @@ class UncommittedJobs:
             self._unwritten_topics.add(topic)
 
     def warn(self, session: Session, written: Iterable[tuple[Connection, JobChanges]]) -> None:
-        """Log each topic once per process. Call this when the transaction has ended."""
+        """Warn about the discarded jobs, once per topic and process. Call this when the transaction has ended."""
         topics = set(self._unwritten_topics)
         for connection, changes in written:
             if self._was_rolled_back(session, connection):
@@ -62,7 +62,7 @@ class UncommittedJobs:
             )
 
     def _was_rolled_back(self, session: Session, connection: Connection) -> bool:
-        # A session that has joined the transaction of a connection leaves the commit to its owner.
+        # A session that has joined the transaction of a connection leaves the commit to the connection's owner.
         is_joined = connection.in_transaction() and session.join_transaction_mode != "create_savepoint"
         return not is_joined and connection not in self._autocommitting
 
