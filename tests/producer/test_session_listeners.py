@@ -232,6 +232,21 @@ def test_references_to_duplicates_from_listener_are_replaced(shop: Engine, sessi
     assert [item.id for item in batch.jobs] == [job.id]
 
 
+def test_reference_to_duplicate_from_listener_is_replaced_in_flush_of_only_jobs(shop: Engine, session: Session) -> None:
+    order = Order()
+    session.add(order)
+    session.flush()
+    first = keyed_job()
+    session.add(first)
+    listen_once(session, "before_flush", lambda: setattr(order, "job", keyed_job()))
+
+    session.flush()
+
+    assert order.job is first
+    session.commit()
+    assert [row.id for row in committed_jobs(shop)] == [order.job_id]
+
+
 @pytest.mark.parametrize("key", [None, "K"])
 def test_invalid_job_added_by_listener_blocks_commit(shop: Engine, session: Session, key: str | None) -> None:
     job = invalid_job()
