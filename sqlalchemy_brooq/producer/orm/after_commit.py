@@ -1,7 +1,7 @@
 """Enqueue the jobs that an ``after_commit`` listener adds, as is usual with a broker.
 
-The session cannot write them any more, so they get a transaction of their own. It runs on the connection that the
-session still holds: that has the session's options, and the pool may have no other.
+The session has committed, so these jobs get a transaction of their own. It runs on the connection that the session
+still holds, because that connection has the session's execution options, and the pool may be exhausted.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, use_tables
-from sqlalchemy_brooq.producer import extensions, insert, notify
+from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.producer.orm import extensions
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer, shard_router
 from sqlalchemy_brooq.util.log import late_logger
 
+_LOGGER_NAME: Final = "sqlalchemy_brooq.producer.after_commit"  # applications may have configured this name
 _CONNECTIONS: Final = "_brooq_connections"
-"""The attribute of a session with the connections of its transaction, by engine."""
+"""The name of the session attribute that holds the connections of the transaction, by engine."""
 _COMMITTED: Final = "_brooq_committed"
-"""The attribute that a session has between the commit of a transaction or savepoint and its end."""
+"""The name of a session attribute that exists between the commit of a transaction or savepoint and its end."""
 
 _warned: Final[WeakSet[Dialect]] = WeakSet()
 
@@ -44,7 +46,7 @@ def add(session: Session, job: Job) -> None:
         enqueue(session, [job])
     except Exception as error:  # noqa: BLE001 - the application's listeners may raise anything
         message = "%r was added after the commit, and could not be enqueued: %s"
-        late_logger(__name__).error(message, job, format_error(error))
+        late_logger(_LOGGER_NAME).error(message, job, format_error(error))
 
 
 def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
@@ -79,13 +81,13 @@ def _connect(session: Session, bind: Engine | Connection) -> Iterator[Connection
 
 @contextmanager
 def _begin(session: Session, connection: Connection, topic: str) -> Iterator[None]:
-    if connection.in_transaction():  # the session has committed a savepoint, or has joined this transaction
+    if connection.in_transaction():  # the session has committed a savepoint, or has joined an outer transaction
         with insert.savepoint(connection):
             yield
         return
     if connection.dialect not in _warned:
         _warned.add(connection.dialect)
-        late_logger(__name__).warning(
+        late_logger(_LOGGER_NAME).warning(
             "a job of topic %s was enqueued after the commit, which is not atomic: a crash in between loses it;"
             " add it before the commit, or in a before_commit listener",
             topic,
