@@ -201,6 +201,10 @@ class _StateText(sa.TypeDecorator[JobState]):
     impl = sa.Text
     cache_ok = True
 
+    @property
+    def python_type(self) -> type[str]:
+        return str  # for form and schema generators, which would otherwise get object
+
     def process_result_value(self, value: Any, dialect: Dialect) -> Any:  # noqa: ARG002
         return _STATES.get(value, value)
 

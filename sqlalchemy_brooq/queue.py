@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -102,9 +103,7 @@ class Queue:
         **unknown: Never,
     ) -> None:
         if unknown:
-            name = min(unknown)
-            hint = "" if name in SETTINGS else suggest_name(name, SETTINGS)
-            raise TypeError(f"Queue() has no argument {name!r}: settings go into config=Config(...){hint}")
+            raise _unknown_argument(min(unknown))
         config = config if config is not None else Config()
         if engine is None:
             self._state = QueueState(config, metrics_registry, session_factory, worker_engine)
@@ -571,6 +570,15 @@ def service_app(queue: Queue) -> WSGIApplication:
         queue: A `Queue`, started or not. If it has an ``api_token``, all other paths require that token.
     """
     return HealthApp(lambda: describe_health(queue.health()), queue.metrics, queue.config.api_token)
+
+
+def _unknown_argument(name: str) -> TypeError:
+    problem = f"Queue() has no argument {name!r}"
+    if name in SETTINGS:
+        return TypeError(f"{problem}: settings go into config=Config(...)")
+    if hint := suggest_name(name, inspect.signature(Queue).parameters):
+        return TypeError(problem + hint)
+    return TypeError(f"{problem}: settings go into config=Config(...){suggest_name(name, SETTINGS)}")
 
 
 @contextlib.contextmanager

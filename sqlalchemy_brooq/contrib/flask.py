@@ -12,7 +12,7 @@ from flask import Flask, Response, current_app, request_finished
 from flask.cli import with_appcontext
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.producer.session import expect_discard
+from sqlalchemy_brooq.producer.orm.session import expect_discard
 from sqlalchemy_brooq.queue import queue_state
 
 if TYPE_CHECKING:

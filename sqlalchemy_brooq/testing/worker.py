@@ -51,12 +51,13 @@ from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.store import CLAIM, DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.store import CLAIM, SEARCH, DispatchResult, JobStore, Settlement
 from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
 
 CRASHED: Final = "crashed"
 BATCHES_PER_ATTEMPT: Final = 100
 """The limits that end an endless job allow this many times more batches than other attempts."""
+_SEARCH_NOT_OLDER: Final = claim_sql.search(statements.NOT_OLDER)
 _CLAIM_NOT_OLDER: Final = claim_sql.claim(claim_sql.candidates(statements.NOT_OLDER))
 
 AttemptHook = Callable[["InlineWorker", Attempt], AbstractContextManager[Any]]
@@ -223,7 +224,7 @@ class InlineWorker:
         duplicates.clear()
         blockers |= {row.topic: row.id for row in self._store.execute(statements.older_parents(), older_id=self._older)}
         handlers = queue_state(self._queue).registry.handlers
-        for rival in self._store.execute(statements.older_rivals(), older_id=self._older):
+        for rival in self._store.execute(statements.older_blocking_jobs(), older_id=self._older):
             if rival.topic in handlers and _is_blocking(rival, handlers[rival.topic].options):
                 blockers[rival.topic] = rival.id
         for topic, job_id in sorted(blockers.items()):
@@ -372,7 +373,10 @@ class _InlineStore(JobStore):
         return self.claim_job(self.job_id)
 
     def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
-        """Keep a claim from taking older jobs. The other statements that select jobs skip `_rejected_jobs`."""
+        """Hide older jobs from a search and a claim. The claims of topics with limits skip `_rejected_jobs`."""
+        if statement is SEARCH and self.older:
+            parameters["skip"] = super()._rejected_jobs()  # this array is not hashed, and has to stay short
+            return super().execute(_SEARCH_NOT_OLDER, older_id=self.older, **parameters)
         if statement is CLAIM and self.older:
             return super().execute(_CLAIM_NOT_OLDER, older_id=self.older, **parameters)
         return super().execute(statement, **parameters)
@@ -479,7 +483,7 @@ class _SingleJobPlanner(ClaimPlanner):
 
 
 def _is_blocking(rival: Any, options: ResolvedOptions) -> bool:
-    """Return whether a row of `older_rivals` explains why a ready job of a topic with *options* has not started."""
+    """Return whether a row of `older_blocking_jobs` explains why a ready job with *options* has not started."""
     if not rival.is_running:
         return bool(options.fifo and rival.has_same_key)
     return bool(options.global_concurrency or (rival.has_same_key and (options.fifo or options.key_concurrency)))

@@ -247,8 +247,8 @@ def candidates(*conditions: ColumnElement[bool]) -> AnySelect:
     )
 
 
-def search() -> AnySelect:
-    """Find the first ready job of each topic and priority, without locking it.
+def search(*conditions: ColumnElement[bool]) -> AnySelect:
+    """Find the first ready job of each topic and priority that meets *conditions*, without locking it.
 
     It returns one row, with the arrays ``priority``, ``topic``, ``available_at`` and ``id`` (NULL instead of empty),
     all topics that are ``paused`` or held, the ``overrides`` (see `overrides_array`), the time ``as_of``, and the
@@ -285,6 +285,7 @@ def search() -> AnySelect:
             is_ready(level.c.priority),
             JOB.c.topic == topic.c.topic,
             not_skipped(),
+            *conditions,
             _is_at_or_after(sample.c.available_at, sample.c.id),  # the dead entries before it were read already
         )
         .order_by(JOB.c.available_at, JOB.c.id)

@@ -44,7 +44,7 @@ def existing_jobs() -> AnySelect:
     return select(JOB.c.id, ~in_states(TERMINAL) | needs_hook())
 
 
-def older_rivals() -> AnySelect:
+def older_blocking_jobs() -> AnySelect:
     """Select the unfinished jobs in ``older_id`` whose topic has a ready job that is not among them.
 
     Each row is one example of its kind: (topic, id, is_running, has_same_key).
