@@ -39,7 +39,7 @@ from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed,
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import greenlet_spawn, json_deserializer, json_serializer
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor, StartTask
@@ -52,7 +52,7 @@ from sqlalchemy_brooq.worker.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.store import CLAIM, DispatchResult, JobStore, Settlement
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CRASHED: Final = "crashed"
 BATCHES_PER_ATTEMPT: Final = 100
@@ -130,8 +130,8 @@ class InlineWorker:
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
         self._reporter = _RecordingReporter(queue, shared)
-        wakeups = DispatcherWakeups()  # no thread waits for these signals
-        self.tracker = AttemptTracker(name, self._reporter, wakeups, Wakeup(), LimitedTopics())
+        wakeup = Wakeup()  # no thread waits for it
+        self.tracker = AttemptTracker(name, self._reporter, wakeup, Wakeup(), LimitedTopics())
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
         self._store.older = self._older = set(shared.older.open_ids)
@@ -154,10 +154,9 @@ class InlineWorker:
         self._executor = _InlineExecutor(self.tracker, runner)
         served = {topic: handler for topic, handler in handlers.items() if topics is None or topic in topics}
         self._planner = _SingleJobPlanner(served, self._executor)
-        group = DispatcherGroup(
-            handlers, self._planner, self.tracker, self._executor, runner, wakeups, lease.total_seconds()
+        self._dispatcher = Dispatcher(
+            self._store, handlers, self._planner, self.tracker, self._executor, runner, wakeup
         )
-        self._dispatcher = Dispatcher(0, self._store, group)
 
     def drain(self, limit: int) -> list[AttemptRecord]:
         """Run jobs until none is ready or the worker crashes."""

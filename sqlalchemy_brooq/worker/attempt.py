@@ -35,7 +35,7 @@ from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.middleware import Middleware
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 _MAX_BATCH_CHARS: Final = 2**23
 """Total length of the results at which a batch of outcomes is full."""
@@ -332,7 +332,7 @@ class AttemptTracker:
     Args:
         worker: The worker's name, as stored in ``locked_by``.
         reporter: Is notified when an attempt finishes.
-        dispatchers: Are woken when an outcome is ready to be written.
+        dispatcher: Is woken when an outcome is ready to be written.
         resolver: Is woken when the outcome of an awaited job was committed.
         limited: The topics with limits. When an attempt of one finishes, it is worth another claim.
     """
@@ -341,13 +341,13 @@ class AttemptTracker:
         self,
         worker: str,
         reporter: EventReporter,
-        dispatchers: DispatcherWakeups,
+        dispatcher: Wakeup,
         resolver: Wakeup,
         limited: LimitedTopics,
     ) -> None:
         self.worker = worker
         self.reporter = reporter
-        self.outcomes = OutcomeBuffer(dispatchers)
+        self.outcomes = OutcomeBuffer(dispatcher)
         self.logins = LoginHistory()
         """Those of the attempts' transactions, which use the application's pool."""
         self._resolver = resolver
@@ -416,11 +416,10 @@ class AttemptTracker:
 
 
 class OutcomeBuffer:
-    """A queue of attempts whose outcomes are waiting to be written."""
+    """A queue of attempts whose outcomes are waiting to be written. Only the dispatcher takes them out."""
 
-    def __init__(self, dispatchers: DispatcherWakeups) -> None:
-        self._dispatchers = dispatchers
-        self._lock = threading.Lock()
+    def __init__(self, dispatcher: Wakeup) -> None:
+        self._dispatcher = dispatcher
         self._ready: deque[Attempt] = deque()
         self._delayed: list[tuple[float, Attempt]] = []
 
@@ -428,40 +427,37 @@ class OutcomeBuffer:
         return len(self._ready)
 
     def put(self, attempt: Attempt) -> None:
-        """Add an attempt and wake a dispatcher."""
+        """Add an attempt and wake the dispatcher."""
         self._ready.append(attempt)
         self.wake_dispatcher()
 
     def wake_dispatcher(self) -> None:
-        """Wake a dispatcher, unless an active one can do the work."""
-        self._dispatchers.wake(len(self._ready))
+        """Start the dispatcher's next iteration now, or right after the current one."""
+        self._dispatcher.set()
 
     def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
         """Retry writing the outcomes of *attempts* after *delay* seconds."""
         due_at = time.monotonic() + delay
-        with self._lock:
-            self._delayed.extend((due_at, attempt) for attempt in attempts)
+        self._delayed.extend((due_at, attempt) for attempt in attempts)
 
     def take(self, now: float) -> list[Attempt]:
         """Remove and return the next batch."""
-        with self._lock:
-            if self._delayed:
-                self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
-                self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
-            batch: list[Attempt] = []
-            size = 0
-            while self._ready and len(batch) < MAX_BATCH_SIZE and size < _MAX_BATCH_CHARS:
-                attempt = self._ready.popleft()
-                batch.append(attempt)
-                size += len(outcome_of(attempt).result or "")
-            return batch
+        if self._delayed:
+            self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
+            self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
+        batch: list[Attempt] = []
+        size = 0
+        while self._ready and len(batch) < MAX_BATCH_SIZE and size < _MAX_BATCH_CHARS:
+            attempt = self._ready.popleft()
+            batch.append(attempt)
+            size += len(outcome_of(attempt).result or "")
+        return batch
 
     def next_delay(self, now: float) -> float | None:
         """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""
         if self._ready:
             return 0.0
-        with self._lock:
-            return max(0.0, min(due_at for due_at, _ in self._delayed) - now) if self._delayed else None
+        return max(0.0, min(due_at for due_at, _ in self._delayed) - now) if self._delayed else None
 
 
 def outcome_of(attempt: Attempt) -> Outcome:

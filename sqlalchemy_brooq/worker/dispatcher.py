@@ -13,7 +13,6 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from sqlalchemy_brooq.claim import Claim, counted_attempts
-from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
 from sqlalchemy_brooq.outcomes import RETURNED, SUCCESS, Outcome
 from sqlalchemy_brooq.util.log import LogEvent, log
@@ -21,7 +20,7 @@ from sqlalchemy_brooq.worker import retry
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
 from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.planner import FAST_POLL_INTERVAL, ClaimPlanner
+from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest
 from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.search import POLL_JITTER
@@ -33,12 +32,10 @@ from sqlalchemy_brooq.worker.store import (
     JobStore,
     Settlement,
 )
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 ORPHAN_SEARCH_WINDOW: Final = 20.0
 """Seconds to keep searching for orphans once the server responds again. A slow server may commit a claim late."""
-IDLE_TIMEOUT: Final = 2.0
-"""Seconds without work after which the second dispatcher closes its connection."""
 MAX_REJECTIONS: Final = 6
 """How often a rejected outcome is retried before its lease is left to expire."""
 
@@ -47,55 +44,53 @@ class Dispatcher(Service):
     """Writes outcomes and claims jobs, usually with one statement per iteration.
 
     Args:
-        number: The dispatcher's position in its group, starting at 0.
         store: Runs the statements.
-        group: What the dispatchers of the worker share.
-        temporary_connection: The store's connection, if it is to be closed while the dispatcher has nothing to do.
+        handlers: The handlers by topic.
+        planner: Decides what to claim.
+        tracker: Tracks the attempts and buffers their outcomes.
+        executor: Receives the newly claimed attempts.
+        runner: Commits the chains of a batch that has failed.
+        wakeup: The signal that *tracker* sets when an outcome is ready.
     """
+
+    name = "dispatcher"
 
     def __init__(
         self,
-        number: int,
         store: JobStore,
-        group: DispatcherGroup,
-        temporary_connection: PrivateConnection | None = None,
+        handlers: Mapping[str, Handler],
+        planner: ClaimPlanner,
+        tracker: AttemptTracker,
+        executor: Executor,
+        runner: Runner,
+        wakeup: Wakeup,
     ) -> None:
-        super().__init__(group.wakeups.each[number], temporary_connection)
-        self.name = group.names[number]
-        self._number = number
-        self.period = group.planner.poll_interval * POLL_JITTER
+        super().__init__(wakeup)
+        self.period = planner.poll_interval * POLL_JITTER
+        self.handlers = handlers
         self._store = store
-        self._group = group
-        self._planner = group.planner
-        self._tracker = group.tracker
-        self._orphans = group.orphans
-        self._active_at = 0.0
+        self._planner = planner
+        self._tracker = tracker
+        self._executor = executor
+        self._runner = runner
+        self._lease = store.lease.total_seconds()
+        self._orphans = OrphanRecovery(self._lease)
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
         if self._planner.is_draining:
-            self._group.executor.linger()
+            self._executor.linger()
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
-        wakeups = self._group.wakeups
-        if not wakeups.enter(self._number, len(self._tracker.outcomes), has_backlog=self._planner.has_backlog(now)):
-            if now > self._active_at + IDLE_TIMEOUT:
-                self._disconnect()
-            return min(self._planner.poll_interval, IDLE_TIMEOUT)  # the other dispatcher handles everything
-        self._active_at = now
-        try:
-            if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
-                self._planner.poll(self._store, now)
-                now = time.monotonic()
-            batch = self._tracker.outcomes.take(now)
-            self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
-            # An orphan search waits for claims in progress, so start no new one while it is due.
-            request = None if self._orphans.is_due(now) else self._planner.take(now)
-            if batch or request:
-                self._dispatch(batch, request, now)
-        finally:
-            wakeups.leave(self._number)
+        if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
+            self._planner.poll(self._store, now)
+            now = time.monotonic()
+        batch = self._tracker.outcomes.take(now)
+        self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
+        request = self._planner.take(now)
+        if batch or request:
+            self._dispatch(batch, request, now)
         self._tracker.reporter.flush()
         return self._next_delay(time.monotonic())
 
@@ -103,9 +98,32 @@ class Dispatcher(Service):
         """Update the metrics of the handlers, which keep finishing during an outage."""
         self._tracker.reporter.flush()
 
+    def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
+        """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
+        self._planner.hint(topics)
+        self.wake()
+
+    def stop_claiming(self) -> None:
+        """Stop claiming and wait briefly for a claim in progress. Outcomes are still written."""
+        self._planner.stop()
+        self._orphans.search_now()
+
+    def abandon(self, attempts: Collection[Attempt]) -> None:
+        """Stop tracking attempts without settling them. Their jobs stay claimed until their leases expire."""
+        if attempts:
+            self._orphans.add_exempt([attempt.claim for attempt in attempts])
+        self._tracker.remove(attempts)
+
+    def is_finished(self) -> bool:
+        """Return whether all outcomes are written and no claim or orphan search is outstanding."""
+        # The order matters: a claim's jobs are tracked before the claim counts as complete.
+        return self._planner.is_idle() and not len(self._tracker) and not self._orphans.is_due(time.monotonic())
+
     def _next_delay(self, now: float) -> float:
+        if self._orphans.is_due(now):
+            return 0.0
         settle_delay = self._tracker.outcomes.next_delay(now)
-        claim_delay = FAST_POLL_INTERVAL if self._orphans.is_due(now) else self._planner.next_delay(now)
+        claim_delay = self._planner.next_delay(now)
         return claim_delay if settle_delay is None else min(claim_delay, settle_delay)
 
     def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
@@ -151,7 +169,7 @@ class Dispatcher(Service):
         try:
             if result.claims:
                 # The lease starts with the statement. On a busy machine, connecting alone can outlast a lease.
-                self._submit(result, (result.sent_at or started_at) + self._group.lease)
+                self._submit(result, (result.sent_at or started_at) + self._lease)
         finally:
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
@@ -171,14 +189,13 @@ class Dispatcher(Service):
         self._planner.hint()  # the claim has failed too
         for attempt in batch:
             if attempt.chained:
-                self._group.runner.commit_chain(attempt)
+                self._runner.commit_chain(attempt)
             else:
                 self._tracker.outcomes.put(attempt)
 
     def _submit(self, result: DispatchResult, lease_end: float) -> None:
         """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""
-        handlers = self._group.handlers
-        attempts = [Attempt(claim, handlers[claim.topic], lease_end) for claim in result.claims]
+        attempts = [Attempt(claim, self.handlers[claim.topic], lease_end) for claim in result.claims]
         self._tracker.add(attempts)
         self._tracker.reporter.claimed(result.claims)
         if errors := result.decode_errors:
@@ -186,7 +203,7 @@ class Dispatcher(Service):
                 if attempt.claim in errors and attempt.conclude():
                     self._tracker.fail(attempt, errors[attempt.claim])
             attempts = [attempt for attempt in attempts if attempt.claim not in errors]
-        self._group.executor.submit(attempts)
+        self._executor.submit(attempts)
 
     def _resolve_unwritten(self, attempts: list[Attempt]) -> None:
         """Handle skipped outcomes: the row is locked, an earlier write succeeded, or the lease is lost."""
@@ -219,7 +236,7 @@ class Dispatcher(Service):
     def _on_rejected(self, attempt: Attempt, error: Exception) -> None:
         attempt.rejections += 1
         if attempt.rejections > MAX_REJECTIONS:
-            self._group.abandon([attempt])  # otherwise the orphan search would requeue it at once
+            self.abandon([attempt])  # otherwise the orphan search would requeue it at once
             action = "giving up and letting the lease expire"
         else:
             attempt.outcome = _simplify_outcome(attempt)
@@ -231,78 +248,11 @@ class Dispatcher(Service):
         log.error(message, claim.topic, claim.id, error, action, exc_info=error, extra=extra)
 
     def _release_orphans(self, now: float) -> None:
-        # The jobs of a claim in progress are not tracked yet, and would look like orphans.
-        if not self._planner.suspend():
-            return
-        try:
-            released = self._store.release([attempt.claim for attempt in self._tracker.all()] + self._orphans.exempt)
-        finally:
-            self._planner.resume()
+        released = self._store.release([attempt.claim for attempt in self._tracker.all()] + self._orphans.exempt)
         if released:
             self._tracker.reporter.released(released)
             self._planner.search_now()
         self._orphans.schedule_next(now)
-
-
-class DispatcherGroup:
-    """What the dispatchers of a worker share, and the operations that concern all of them.
-
-    Args:
-        handlers: The handlers by topic.
-        planner: Decides what to claim.
-        tracker: Tracks the attempts and buffers their outcomes.
-        executor: Receives the newly claimed attempts.
-        runner: Commits the chains of a batch that has failed.
-        wakeups: Wakes the dispatchers, and determines their number.
-        lease: The lease duration in seconds.
-    """
-
-    def __init__(
-        self,
-        handlers: Mapping[str, Handler],
-        planner: ClaimPlanner,
-        tracker: AttemptTracker,
-        executor: Executor,
-        runner: Runner,
-        wakeups: DispatcherWakeups,
-        lease: float,
-    ) -> None:
-        self.handlers = handlers
-        self.planner = planner
-        self.tracker = tracker
-        self.executor = executor
-        self.runner = runner
-        self.wakeups = wakeups
-        self.names = [_dispatcher_name(number) for number in range(len(wakeups.each))]
-        """The names of the dispatchers and of their connections."""
-        self.lease = lease
-        self.orphans = OrphanRecovery(lease)
-        self._lock = threading.Lock()
-
-    def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
-        """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
-        self.planner.hint(topics)
-        self.wakeups.wake()
-
-    def stop_claiming(self) -> None:
-        """Stop claiming and wait briefly for claims in progress. Outcomes are still written."""
-        self.planner.stop()
-        self.orphans.search_now()
-
-    def abandon(self, attempts: Collection[Attempt]) -> None:
-        """Stop tracking attempts without settling them. Their jobs stay claimed until their leases expire."""
-        claims = [attempt.claim for attempt in attempts]
-        if claims:
-            with self._lock:
-                # Forget leases that have certainly expired, so that the list stays bounded.
-                live = [claim for claim in self.orphans.exempt if claim.lease.until >= claims[0].claimed_at]
-                self.orphans.exempt = live + claims
-        self.tracker.remove(attempts)
-
-    def is_finished(self) -> bool:
-        """Return whether all outcomes are written and no claim or orphan search is outstanding."""
-        # The order matters: a claim's jobs are tracked before the claim counts as complete.
-        return self.planner.is_idle() and not len(self.tracker) and not self.orphans.is_due(time.monotonic())
 
 
 class OrphanRecovery:
@@ -317,6 +267,14 @@ class OrphanRecovery:
         self._lease = lease
         self._deadline = 0.0
         self._next_search = 0.0
+        self._lock = threading.Lock()
+
+    def add_exempt(self, claims: list[Claim]) -> None:
+        """Add at least one claim to `exempt`. The thread that stops the worker calls this too."""
+        with self._lock:
+            # Forget leases that have certainly expired, so that the list stays bounded.
+            live = [claim for claim in self.exempt if claim.lease.until >= claims[0].claimed_at]
+            self.exempt = live + claims
 
     def start(self, now: float) -> None:
         """Start searching, for at most one lease. After that, the reaper finds the jobs."""
@@ -334,10 +292,6 @@ class OrphanRecovery:
     def search_now(self) -> None:
         """Bring the next search forward, if one is scheduled."""
         self._next_search = 0.0
-
-
-def _dispatcher_name(number: int) -> str:
-    return f"dispatcher-{number + 1}" if number else "dispatcher"
 
 
 def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:

@@ -77,7 +77,6 @@ class LimitedTopics:
         self._declared = {topic.name: topic.options for topic in declared}
         self._overrides: Overrides = {}
         self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
-        self._claiming: set[str] = set()
         self._checksums: dict[str, object] = {}  # of the topics that have ready jobs; None if unknown
         self._notified_until: dict[str, float] = {}
         self._checked_at = -math.inf
@@ -147,11 +146,11 @@ class LimitedTopics:
             self._check_allowed_at = repeat_at(started_at, time.monotonic(), MAX_CHECK_SHARE)
         with self._lock:
             for topic in topics:
-                if self._topics.get(topic.name) is topic:  # otherwise its override has changed meanwhile
-                    self._compare(topic, statuses.get(topic.name))
+                self._compare(topic, statuses.get(topic.name))
             if started_at >= self._reclaim_at:
                 self._reclaim_at = started_at + RECLAIM_INTERVAL
-                if waiting := [topic for topic in self._idle() if topic.name in statuses and topic.due_at == math.inf]:
+                ready = [topic for topic in self._topics.values() if topic.name in statuses]
+                if waiting := [topic for topic in ready if topic.due_at == math.inf]:
                     waiting[0].request_claim()
 
     def release(self, names: Iterable[str]) -> None:
@@ -165,26 +164,15 @@ class LimitedTopics:
         """Return the topics that are worth a claim now or later, in the order in which to serve them."""
         now = time.monotonic()
         with self._lock:
-            topics = [topic for topic in self._idle() if topic.due_at < math.inf]
+            topics = [topic for topic in self._topics.values() if topic.due_at < math.inf]
         return sorted(topics, key=lambda topic: max(topic.due_at, now))
-
-    def begin_claim(self, topic: LimitedTopic) -> None:
-        """Keep other dispatchers from claiming *topic* until `end_claim`."""
-        with self._lock:
-            self._claiming.add(topic.name)
-        topic.clear_request()
 
     def end_claim(self, topic: LimitedTopic, *, again: bool) -> None:
         """Move *topic* behind the others, and request another claim if *again*."""
         with self._lock:
-            self._claiming.remove(topic.name)
-            if topic.name in self._topics:  # an override may have replaced or removed it
-                self._topics[topic.name] = self._topics.pop(topic.name)
+            self._topics[topic.name] = self._topics.pop(topic.name)
         if again:
             topic.mark_changed()
-
-    def _idle(self) -> list[LimitedTopic]:
-        return [topic for name, topic in self._topics.items() if name not in self._claiming]
 
     def _compare(self, topic: LimitedTopic, status: Any) -> None:
         if status is None:
@@ -207,7 +195,7 @@ def _log_override(topic: str, override: Mapping[str, Any]) -> None:
 
 
 class LimitedTopic:
-    """A topic with limits. One dispatcher at a time claims for it. Times are monotonic seconds."""
+    """A topic with limits. Times are monotonic seconds."""
 
     def __init__(self, name: str, options: ResolvedOptions) -> None:
         self.name = name

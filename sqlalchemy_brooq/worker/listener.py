@@ -14,7 +14,8 @@ from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql.enqueue import notify, schema_channel
 from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
+from sqlalchemy_brooq.worker.attempt import AttemptTracker
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.service import SHARED, Service, WorkerConnections
 
 PING_INTERVAL: Final = 5.0
@@ -26,7 +27,7 @@ RESPONSE_TIMEOUT: Final = 3.0
 
 
 class Listener(Service):
-    """Wakes the dispatchers when a job is enqueued, and calls *on_cancel* when one of the worker's jobs is canceled.
+    """Wakes the dispatcher when a job is enqueued, and calls *on_cancel* when one of the worker's jobs is canceled.
 
     If notifications do not arrive, it assumes a transaction pooler and switches all connections to pooler mode.
     """
@@ -38,17 +39,19 @@ class Listener(Service):
         self,
         connections: WorkerConnections,
         config: Config,
-        dispatchers: DispatcherGroup,
+        dispatcher: Dispatcher,
+        tracker: AttemptTracker,
         on_cancel: Callable[[], None],
     ) -> None:
         super().__init__()
-        self.enabled = config.wakeup == "listen" and bool(dispatchers.handlers)
+        self.enabled = config.wakeup == "listen" and bool(dispatcher.handlers)
         self._connections = connections
         self._connection = connections.get(self.name)
         # A session receives its own notifications even through a pooler, so the self-test borrows another one.
         self._sender = connections.transactions(SHARED, SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT)
-        self._dispatchers = dispatchers
-        self._cancel_payload = f"{CANCEL_PREFIX}{dispatchers.tracker.worker}"
+        self._dispatcher = dispatcher
+        self._tracker = tracker
+        self._cancel_payload = f"{CANCEL_PREFIX}{tracker.worker}"
         self._on_cancel = on_cancel
         self._listening = False
         self._behind_pooler = False
@@ -85,9 +88,8 @@ class Listener(Service):
             self._listening = self._self_test(driver)
         if self._listening:
             # There is no pooler, so session settings are safe.
-            for name in self._dispatchers.names:
-                self._connections.get(name).use_generic_plans()
-            self._dispatchers.check_for_jobs()  # jobs may have arrived before LISTEN
+            self._connections.get(Dispatcher.name).use_generic_plans()
+            self._dispatcher.check_for_jobs()  # jobs may have arrived before LISTEN
             return
         self._behind_pooler = True
         self.recover()
@@ -113,9 +115,9 @@ class Listener(Service):
 
     def _handle(self, payload: str) -> None:
         self._last_activity = time.monotonic()
-        if payload in self._dispatchers.handlers:
-            self._dispatchers.check_for_jobs([payload])
+        if payload in self._dispatcher.handlers:
+            self._dispatcher.check_for_jobs([payload])
         elif payload == RESOLVE_WAKEUP:
-            self._dispatchers.tracker.wake_resolver()
+            self._tracker.wake_resolver()
         elif payload == self._cancel_payload:
             self._on_cancel()

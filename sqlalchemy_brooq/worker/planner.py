@@ -23,7 +23,7 @@ from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, JobStore, SearchResult
 FAST_POLL_INTERVAL: Final = 0.005
 """Seconds between claims while there is a backlog but few slots are free."""
 STOP_TIMEOUT: Final = 1.0
-"""Seconds that `ClaimPlanner.stop` waits for claims in progress."""
+"""Seconds that `ClaimPlanner.stop` waits for a claim in progress."""
 MAX_LIMITED_BATCH_SIZE: Final = 100
 """The maximum number of jobs in a claim for a limited topic, which keeps other workers waiting."""
 MAX_LIMITED_SHARE: Final = 0.2
@@ -40,7 +40,7 @@ class _Plan(NamedTuple):
 
 
 class ClaimPlanner:
-    """Decides what the dispatchers of a worker search for and claim. Times are monotonic seconds.
+    """Decides what the dispatcher searches for and claims. Times are monotonic seconds.
 
     A topic with limits is claimed separately. Such claims alternate with those for all other topics, so that neither
     kind can starve.
@@ -70,8 +70,7 @@ class ClaimPlanner:
         self._round_robin = RoundRobin()
         self._condition = threading.Condition()
         self._claiming = bool(topics)
-        self._suspended = False
-        self._reserved_slots = 0
+        self._claim_in_progress = False
         self._claimed_at = -math.inf
         self._follows_notification = False
         self._last_claim_limited = False
@@ -90,9 +89,9 @@ class ClaimPlanner:
         self._limited.check(store.topic_statuses)
 
     def take(self, now: float) -> ClaimRequest | None:
-        """Return what to claim now, if anything. The slots stay reserved until `done` is called."""
+        """Return what to claim now, if anything. A request must be followed by a call of `done`."""
         with self._condition:
-            if not self._claiming or self._suspended:
+            if not self._claiming:
                 return None
             plan = self._plan(now)
             topic = self._next_limited(plan)
@@ -107,12 +106,12 @@ class ClaimPlanner:
             else:
                 request = None
             if request is not None:
-                self._reserved_slots += request.want
+                self._claim_in_progress = True
                 self._last_claim_limited = request.limited is not None
             return request
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, started: float, finished: float) -> None:
-        """Release the reserved slots, and learn from the result.
+        """Note that a claim has ended, and learn from its result.
 
         Args:
             request: The request returned by `take`.
@@ -121,7 +120,7 @@ class ClaimPlanner:
             finished: When its result had been processed.
         """
         with self._condition:
-            self._reserved_slots -= request.want
+            self._claim_in_progress = False
             self._condition.notify_all()
             if request.limited is not None:
                 self._limited.end_claim(request.limited, again=claims is None or len(claims) >= request.want)
@@ -129,7 +128,6 @@ class ClaimPlanner:
                 if claims:
                     self._searches.forget_misses()
             elif claims is not None:
-                self._return_prefetched({branch.backlog.topic for branch in request.branches})
                 self._round_robin.record(request, claims)
                 self.is_draining = bool(claims and self._round_robin.backlogs())
                 if len(claims) < request.want:
@@ -149,18 +147,13 @@ class ClaimPlanner:
             claim_at = plan.due_at
             if (topic := self._next_limited(plan)) is not None:
                 limited_at = self._limited_due_at(topic, plan, now)
-                if self._free_slots() > 0:
+                if self._executor.free() > 0:
                     claim_at = min(claim_at, limited_at)
                 elif limited_at <= now:
                     claim_at = math.inf
             search_at = math.inf if plan.backlogs else self._searches.due_at(has_backlog=False)
             due_at = min(claim_at, search_at, self._overrides_due_at(plan, now), self._limited.check_due_at)
         return max(0.0, min(due_at - now, self.poll_interval))
-
-    def has_backlog(self, now: float) -> bool:
-        """Return whether jobs are probably ready, and enough slots are free for a large claim."""
-        with self._condition:
-            return self.is_draining and self._plan(now).due_at == -math.inf
 
     def hint(self, topics: Collection[str] | None = None) -> None:
         """Note that jobs of *topics*, or of any, were enqueued."""
@@ -185,27 +178,15 @@ class ClaimPlanner:
             self._searches.search_now()
             self._limited.notify(self._topics, time.monotonic())
 
-    def suspend(self) -> bool:
-        """Block claims until `resume`. Return False instead if one is in progress or they are already blocked."""
-        with self._condition:
-            if self._suspended or not self.is_idle():
-                return False
-            self._suspended = True
-            return True
-
-    def resume(self) -> None:
-        """Allow claims again."""
-        self._suspended = False
-
     def stop(self) -> None:
-        """Stop claiming and wait briefly for claims in progress."""
+        """Stop claiming and wait briefly for a claim in progress."""
         with self._condition:
             self._claiming = False
             self._condition.wait_for(self.is_idle, STOP_TIMEOUT)
 
     def is_idle(self) -> bool:
         """Return whether no claim is in progress."""
-        return not self._reserved_slots
+        return not self._claim_in_progress
 
     def _search_due_at(self, now: float) -> float:
         plan = self._plan(now)
@@ -247,29 +228,23 @@ class ClaimPlanner:
 
     def _follow(self, overrides: Overrides) -> None:
         """Move the topics whose override has changed out of the round robin, or back into it."""
-        changed = self._limited.follow(overrides)
-        for topic in changed:
+        for topic in self._limited.follow(overrides):
             if topic in self._limited:
                 self._round_robin.remove(topic)
+                self._executor.return_waiting([topic])  # its prefetched jobs were claimed without the limits
             else:
                 self._round_robin.add(topic)  # a partial search does not find its old jobs
-        self._return_prefetched(changed)
-
-    def _return_prefetched(self, topics: Iterable[str]) -> None:
-        """Give back the jobs that were claimed ahead for those of *topics* that have got limits since."""
-        if limited := {topic for topic in topics if topic in self._limited}:
-            self._executor.return_waiting(limited)
 
     def _plan(self, now: float) -> _Plan:
         available = self._round_robin.backlogs(self._unavailable())
         if not available:
             return _Plan(math.inf)
         backlogs, prefetch = self._executor.prefetch.plan(available, self._executor.running(), now)
-        want = min(self._free_slots(prefetch), MAX_BATCH_SIZE)
+        want = min(self._executor.free(prefetch), MAX_BATCH_SIZE)
         equal_shares = prefetch > 0 and self._executor.prefetch.equal_shares
         if want >= min_batch_size(self._executor.slots + prefetch):
             return _Plan(-math.inf, want, backlogs, equal_shares)
-        if min(want, self._free_slots(self._executor.prefetch.count)) > 0:  # handlers may have finished since `want`
+        if want > 0 and self._executor.free(self._executor.prefetch.count) > 0:
             return _Plan(self._claimed_at + FAST_POLL_INTERVAL, want, backlogs, equal_shares)
         return _Plan(math.inf, 0, backlogs)  # every slot has work, so wait for a larger batch
 
@@ -285,14 +260,11 @@ class ClaimPlanner:
         return topic.due_at
 
     def _request_limited(self, topic: LimitedTopic) -> ClaimRequest | None:
-        want = min(self._free_slots(), self._local_slots(topic))
+        want = min(self._executor.free(), self._local_slots(topic))
         if want <= 0:
             return None
-        self._limited.begin_claim(topic)
+        topic.clear_request()
         return limited_request(topic, want)
-
-    def _free_slots(self, prefetch: int = 0) -> int:
-        return self._executor.free(prefetch) - self._reserved_slots
 
     def _local_slots(self, topic: LimitedTopic) -> int:
         if topic.name in self._unavailable():

@@ -108,14 +108,11 @@ class RoundRobin:
         """Forget the backlogs that *request* has emptied, and move the others that it served to the end."""
         last_claims = {(claim.priority, claim.topic): claim for claim in claims}
         emptied = _find_emptied(request, claims)
-        for backlog, start in {branch.backlog: branch.cursor for branch in request.branches}.items():
-            cursor = self._cursors.get(backlog)
-            if cursor is None or cursor < start:  # another dispatcher has emptied it, or found earlier jobs
-                continue
-            if backlog in emptied and cursor == start:  # otherwise another dispatcher has found more jobs meanwhile
+        for backlog in dict.fromkeys(branch.backlog for branch in request.branches):
+            if backlog in emptied:
                 del self._cursors[backlog]
             elif claim := last_claims.get(backlog):
-                del self._cursors[backlog]
+                cursor = self._cursors.pop(backlog)
                 self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
 
 

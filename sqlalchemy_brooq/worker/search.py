@@ -61,7 +61,6 @@ class SearchSchedule:
     def __init__(self, poll_interval: float) -> None:
         self._poll_interval = poll_interval
         self._poll_at = 0.0
-        self._in_progress = False
         self._searched_at = self._finished_at = 0.0  # of the latest search
         self._duration = 0.0
         self._postponed_until = -math.inf
@@ -77,8 +76,6 @@ class SearchSchedule:
 
     def due_at(self, *, has_backlog: bool) -> float:
         """Return when to search. With a backlog, that is only worthwhile right before a claim."""
-        if self._in_progress:
-            return math.inf
         if has_backlog:
             age = max((self._finished_at - self._searched_at) / BACKLOG_SEARCH_SHARE, MIN_RESULT_AGE)
             if self._is_notified:
@@ -91,7 +88,7 @@ class SearchSchedule:
     @property
     def overrides_due_at(self) -> float:
         """When the overrides from the latest search are outdated."""
-        return math.inf if self._in_progress else self._finished_at + OVERRIDE_INTERVAL
+        return self._finished_at + OVERRIDE_INTERVAL
 
     def notify(self, topics: Collection[str], now: float) -> None:
         """Search soon, and keep searching for a short time. *topics* is empty if they are unknown."""
@@ -113,13 +110,12 @@ class SearchSchedule:
     def begin(self, now: float) -> Search:
         """Start a search, which must end with `finish` or `fail`."""
         search = Search(now, None if now >= self._full_allowed_at else self._since, self._notified_topics)
-        self._in_progress, self._is_notified, self._notified_topics = True, False, set()
+        self._is_notified, self._notified_topics = False, set()
         self._poll_at = now + self._poll_interval * random.uniform(1.0, POLL_JITTER)  # noqa: S311
         return search
 
     def finish(self, search: Search, result: SearchResult, now: float) -> None:
         """Note the *result* of a search."""
-        self._in_progress = False
         self._searched_at, self._since = search.started_at, result.as_of - LOOKBACK
         self._finished_at, self._duration = now, result.seconds
         if result.hold_ends_in is not None:
@@ -130,7 +126,6 @@ class SearchSchedule:
 
     def fail(self, search: Search, now: float) -> None:
         """Repeat a search that has failed. A full one may have timed out, so a partial one follows it."""
-        self._in_progress = False
         self.search_now()
         if search.since is None:
             self._full_allowed_at = now + min((now - search.started_at) / MAX_SEARCH_SHARE, MAX_FULL_SEARCH_INTERVAL)

@@ -479,7 +479,7 @@ class JobStore:
 
 
 def min_batch_size(capacity: int) -> int:
-    """Return how many free slots or outcomes justify an extra statement, in a worker that holds *capacity* jobs."""
+    """Return how many free slots justify an immediate claim, in a worker that holds *capacity* jobs."""
     return min(max(1, capacity // 4), MAX_BATCH_SIZE // 2)
 
 

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.autostop import AutoStop, RunOptions
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
@@ -50,11 +50,9 @@ from sqlalchemy_brooq.worker.service import (
     WorkerConnections,
 )
 from sqlalchemy_brooq.worker.slotmonitor import SlotMonitor
-from sqlalchemy_brooq.worker.store import JobStore, min_batch_size
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
+from sqlalchemy_brooq.worker.store import JobStore
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
-SECOND_DISPATCHER_CAPACITY: Final = 100
-"""A worker that can hold this many jobs has two dispatchers. Below that, a second one only shrinks the batches."""
 MIN_STATEMENT_TIMEOUT: Final = 2.0
 MAX_STATEMENT_TIMEOUT: Final = 30.0
 """Bounds, in seconds, of the time after which an unanswered statement is aborted. It is a third of the lease."""
@@ -112,13 +110,12 @@ class Worker:
         self._shared = ServiceConnection(self._connections.get(SHARED), self._timeout())
 
         prefetch = create_prefetch(config.prefetch, config.workers)
-        capacity = config.workers + prefetch.count
-        dispatcher_count = 2 if capacity >= SECOND_DISPATCHER_CAPACITY else 1
-        wakeups = DispatcherWakeups(dispatcher_count, min_batch_size(capacity))
+        dispatcher_wakeup = Wakeup()
         self._resolver_wakeup = Wakeup()
         limited = LimitedTopics(LimitedTopic(name, handler.options) for name, handler in handlers.items())
         self._limited = limited
-        self._tracker = AttemptTracker(self.name, EventReporter(metrics), wakeups, self._resolver_wakeup, limited)
+        reporter = EventReporter(metrics)
+        self._tracker = AttemptTracker(self.name, reporter, dispatcher_wakeup, self._resolver_wakeup, limited)
 
         serializer = json_serializer(self._engine.dialect)
         sessions = database.sessions(self._engine), database.async_sessions()
@@ -128,16 +125,18 @@ class Worker:
         self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
 
         poll_interval = config.poll_interval.total_seconds()
-        planner = ClaimPlanner(handlers, limited, self._executor, poll_interval, self._unavailable_topics)
-        lease = config.lease.total_seconds()
-        self._dispatchers = DispatcherGroup(handlers, planner, self._tracker, self._executor, runner, wakeups, lease)
+        self._planner = ClaimPlanner(handlers, limited, self._executor, poll_interval, self._unavailable_topics)
+        store = self._store(Dispatcher.name)
+        self._dispatcher = Dispatcher(
+            store, handlers, self._planner, self._tracker, self._executor, runner, dispatcher_wakeup
+        )
 
         self._loop_monitor = LoopMonitor(
-            self._loop, self._executor, self._dispatchers.check_for_jobs, enabled=bool(self._async_topics)
+            self._loop, self._executor, self._dispatcher.check_for_jobs, enabled=bool(self._async_topics)
         )
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
         self._resolver = Resolver(
-            self._shared, config, self._tracker.reporter, self._dispatchers.check_for_jobs, self._resolver_wakeup
+            self._shared, config, self._tracker.reporter, self._dispatcher.check_for_jobs, self._resolver_wakeup
         )
         self._autostop = AutoStop(options, self._executor, self._tracker, self._scheduler, self._jobs_left)
         self._presence = Presence(self._shared, self.name, config, handlers)
@@ -153,11 +152,6 @@ class Worker:
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
         temporary = connections.get("maintenance")
         period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
-        group = self._dispatchers
-        first, *others = group.names
-        dispatchers = [Dispatcher(0, self._store(first), group)]
-        for number, name in enumerate(others, 1):
-            dispatchers.append(Dispatcher(number, self._store(name), group, connections.get(name)))
         heartbeat = Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease)
         return [
             Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop, heartbeat.wake),
@@ -171,9 +165,9 @@ class Worker:
             Sampler(maintenance, self._metrics.samples, handled=self._all_handlers, temporary_connection=temporary),
             self._presence,
             SlotMonitor(self._store(SHARED), self._executor, self._handlers, self._limited),
-            Listener(connections, config, group, heartbeat.wake),
+            Listener(connections, config, self._dispatcher, tracker, heartbeat.wake),
             self._autostop,
-            *dispatchers,  # last, so that no job has been claimed if another service fails to start
+            self._dispatcher,  # last, so that no job has been claimed if another service fails to start
         ]
 
     def _count_deleted(self, topic: str, count: int) -> None:
@@ -211,7 +205,7 @@ class Worker:
         self._log(LogEvent.WORKER_STOPPING, f"is stopping; {summary}")
         try:
             self._executor.stop_admitting()
-            self._dispatchers.stop_claiming()
+            self._dispatcher.stop_claiming()
             self._presence.mark_stopping()
             self._executor.requeue_waiting()
             if self._autostop.time_to_kill() is not None:
@@ -244,7 +238,7 @@ class Worker:
 
     def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
         """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
-        self._dispatchers.check_for_jobs(topics)
+        self._dispatcher.check_for_jobs(topics)
 
     def wake_resolver(self) -> None:
         """Examine the parents of new jobs, and new messages, without waiting for the next poll."""
@@ -298,8 +292,8 @@ class Worker:
         if left.resolvable:
             self._resolver_wakeup.set()
         if left.ready:
-            self._dispatchers.planner.search_now()
-            self._dispatchers.wakeups.wake()
+            self._planner.search_now()
+            self._dispatcher.wake()
         return any(left)
 
     def _fail_hung(self, hung: Iterable[Attempt], time_to_exit: timedelta | None) -> None:
@@ -322,16 +316,16 @@ class Worker:
         for attempt in abandoned:
             self._tracker.reporter.abandoned(attempt.claim, time_to_exit)
         if time_to_exit is None:
-            self._dispatchers.abandon(abandoned)
+            self._dispatcher.abandon(abandoned)
             return
         for attempt in abandoned:
             self._tracker.settle(attempt, replace(RELEASED, delay=time_to_exit, abandoned=True))
 
     def _flush(self) -> int:
-        """Wait for the dispatchers to finish, and return the number of outcomes that were not written in time."""
+        """Wait for the dispatcher to finish, and return the number of outcomes that were not written in time."""
         deadline = time.monotonic() + FLUSH_TIMEOUT
-        self._dispatchers.wakeups.each[0].set()
-        while not self._dispatchers.is_finished() and time.monotonic() < deadline:
+        self._dispatcher.wake()
+        while not self._dispatcher.is_finished() and time.monotonic() < deadline:
             self._executor.requeue_waiting()  # the last claim may return late
             time.sleep(FLUSH_POLL_INTERVAL)
         return len(self._tracker)

@@ -25,7 +25,6 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
-from sqlalchemy_brooq.worker import worker
 from sqlalchemy_brooq.worker.autostop import RunOptions
 from sqlalchemy_brooq.worker.signals import StopSignals
 from tests.chaos.workload import POOLS, EngineKind, build_queue
@@ -44,7 +43,6 @@ def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identit
     faulthandler.enable(sys.stderr.fileno())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(threadName)s %(message)s", level=logging.INFO)
     logging.getLogger("sqlalchemy_brooq.worker").addFilter(lambda record: not record.getMessage().startswith("JobDone"))
-    worker.SECOND_DISPATCHER_CAPACITY = 2  # type: ignore[misc] # use two dispatchers, as workers with many slots do
     # Revoked leases count as requeues, so an unlucky job would otherwise wait for minutes after its next expired lease.
     leases_sql.MAX_REQUEUE_DELAY = 8  # type: ignore[misc]
     queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds, version)

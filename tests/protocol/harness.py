@@ -82,7 +82,7 @@ class Harness:
     open: list[OpenTransaction] = field(default_factory=list)
     started: float = field(default_factory=time.monotonic)
     elapsed: float = 0.0
-    """Seconds since ``started`` on the dispatchers' clock."""
+    """Seconds since ``started`` on the dispatcher's clock."""
     heartbeat_elapsed: float = 0.0
     commit_fault: Fault | None = None
     """The fault that hits the commits of handler sessions."""

@@ -97,7 +97,7 @@ class QueueModel(StoreRules):
         decided = {key: attempt.outcome for key, attempt in known.items() if attempt.outcome}
         unstorable = {attempt for attempt in known.values() if attempt.outcome and attempt.outcome.result == UNSTORABLE}
         if hint:
-            worker.real._dispatchers.planner.hint()
+            worker.real._planner.hint()
         worker.executor.submitted.clear()
         responded = worker.dispatch(fault, after)
 

@@ -237,7 +237,7 @@ class SteppedWorker:
     def stop(self, *, cooperative: bool) -> None:
         """Shut down as a worker does at the end of the grace period."""
         self.executor.stop_admitting()
-        self.real._dispatchers.stop_claiming()
+        self.real._dispatcher.stop_claiming()
         self.real._executor.requeue_waiting()
         self.executor.interrupt()
         for attempt in self.executor.running() if cooperative else ():

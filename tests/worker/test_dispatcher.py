@@ -1,4 +1,4 @@
-"""The dispatcher: overlap, orphan recovery, query plans, cursors and idle load."""
+"""The dispatcher: slots, orphan recovery, query plans, cursors and idle load."""
 
 from __future__ import annotations
 
@@ -23,23 +23,22 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
 from sqlalchemy_brooq.worker.attempt import AttemptTracker
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher, DispatcherGroup
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.roundrobin import START, Backlog, ClaimRequest, RoundRobin
+from sqlalchemy_brooq.worker.roundrobin import START, Backlog, RoundRobin
 from sqlalchemy_brooq.worker.store import (
     CLAIM,
-    ClaimStatus,
     DispatchResult,
     JobStore,
     ReapedJob,
     SearchResult,
     request_parameters,
 )
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.queues import MakeQueue, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -51,11 +50,11 @@ def insert_jobs(engine: Engine, jobs: int) -> None:
         connection.execute(text(INSERT_JOBS), {"jobs": jobs})
 
 
-# -- two dispatchers
+# -- slots
 
 
 @pytest.mark.slow
-def test_two_dispatchers_run_each_job_once_within_slot_limit(engine: Engine, make_queue: MakeQueue) -> None:
+def test_large_worker_runs_each_job_once_within_slot_limit(engine: Engine, make_queue: MakeQueue) -> None:
     insert_jobs(engine, 6000)
     runs: Counter[UUID] = Counter()
     running: list[int] = [0, 0]
@@ -76,24 +75,6 @@ def test_two_dispatchers_run_each_job_once_within_slot_limit(engine: Engine, mak
     assert set(runs.values()) == {1}
     assert len(runs) == 6000
     assert running[1] <= 300
-
-
-def test_small_worker_claims_on_one_connection(engine: Engine, make_queue: MakeQueue) -> None:
-    connections: set[object] = set()
-
-    def record(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-        if "branch_topic" in statement:
-            connections.add(connection.connection.driver_connection)
-
-    insert_jobs(engine, 300)
-    event.listen(engine, "before_cursor_execute", record)
-    queue = make_queue(engine, workers=10, lease="2m")
-    queue.register("t", lambda claim: None)
-    with queue:
-        eventually(all_settled(engine))
-    event.remove(engine, "before_cursor_execute", record)
-
-    assert len(connections) == 1
 
 
 def test_sync_handlers_reuse_threads_with_fresh_context(engine: Engine, make_queue: MakeQueue) -> None:
@@ -120,11 +101,10 @@ def test_sync_handlers_reuse_threads_with_fresh_context(engine: Engine, make_que
 
 
 class FakeStore:
-    """Counts claims and orphan searches without a database."""
+    """Loses the response to each claim, and counts orphan searches."""
 
-    def __init__(self) -> None:
-        self.claims = 0
-        self.searches = 0
+    lease = timedelta(seconds=30)
+    searches = 0
 
     def search(self, *_: object) -> SearchResult:
         return SearchResult({Backlog(0, "t"): START}, (), datetime.now(UTC), 0.0, {})
@@ -132,73 +112,34 @@ class FakeStore:
     def topic_statuses(self, _: object) -> list[Any]:
         return []
 
-    def settle_and_claim(self, _: object, request: ClaimRequest | None) -> DispatchResult:
-        self.claims += request is not None
-        return DispatchResult((), [], {})
-
-    def claim_statuses(self, _: object) -> list[ClaimStatus]:
-        return []
+    def settle_and_claim(self, *_: object) -> DispatchResult:
+        raise ConnectionError
 
     def release(self, _: object) -> list[ReapedJob]:
         self.searches += 1
         return []
 
 
-def pending_orphan_search() -> tuple[DispatcherGroup, FakeStore, Dispatcher, ClaimRequest]:
-    """Return a dispatcher whose orphan search is due while the other dispatcher has a claim in progress."""
-    wakeups = DispatcherWakeups()
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeups, Wakeup(), LimitedTopics())
-    executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=1_000)
-    planner = ClaimPlanner(["t"], LimitedTopics(), executor, 1.0)
-    group = DispatcherGroup({}, planner, tracker, executor, cast(Any, None), wakeups, 30.0)
-    store = FakeStore()
-    dispatcher = Dispatcher(0, cast(JobStore, store), group)
-    planner.poll(cast(JobStore, store), time.monotonic())
-    other_request = planner.take(time.monotonic())
-    assert other_request is not None
-    group.orphans.start(time.monotonic())
-    return group, store, dispatcher, other_request
-
-
-def test_pending_orphan_search_blocks_new_claims() -> None:
-    group, store, dispatcher, other_request = pending_orphan_search()
-    planner = group.planner
-
-    planner.hint()
-    assert dispatcher.run_once() > 0  # it does not spin
-    assert (store.claims, store.searches) == (0, 0)
-
-    planner.done(other_request, [], time.monotonic(), time.monotonic())
-    planner.search_now()
-    dispatcher.run_once()
-    assert (store.claims, store.searches) == (1, 1)
-
-
-def test_expired_orphan_search_does_not_block_claims() -> None:
-    group, store, dispatcher, other_request = pending_orphan_search()
-    planner = group.planner
-    dispatcher.run_once()
-    group.orphans.start(time.monotonic() - group.lease)  # as if the search window had passed
-
-    planner.done(other_request, [], time.monotonic(), time.monotonic())
-    planner.search_now()
-    dispatcher.run_once()
-    assert (store.claims, store.searches) == (1, 0)
-
-
 def test_shutdown_runs_final_orphan_search() -> None:
     """The server may have committed the claim since the last search, and the next one is due in seconds."""
-    group, store, dispatcher, other_request = pending_orphan_search()
-    group.planner.done(other_request, [], time.monotonic(), time.monotonic())
+    wakeup, store = Wakeup(), FakeStore()
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeup, Wakeup(), LimitedTopics())
+    executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=10)
+    planner = ClaimPlanner(["t"], LimitedTopics(), executor, 1.0)
+    dispatcher = Dispatcher(cast(JobStore, store), {}, planner, tracker, executor, cast(Any, None), wakeup)
+    with pytest.raises(ConnectionError):
+        dispatcher.run_once()
+    executor.stop_admitting()
     dispatcher.run_once()
     assert store.searches == 1
+    assert dispatcher.is_finished()
 
-    group.stop_claiming()
+    dispatcher.stop_claiming()
 
-    assert not group.is_finished()
+    assert not dispatcher.is_finished()
     dispatcher.run_once()
     assert store.searches == 2
-    assert group.is_finished()
+    assert dispatcher.is_finished()
 
 
 # -- plans
@@ -278,16 +219,15 @@ def test_idle_worker_sends_under_five_statements_per_second(engine: Engine, make
         assert times[-1] - times[before] > (len(times) - before - 1) / 5
 
 
-@pytest.mark.parametrize("workers", [10, pytest.param(300, marks=pytest.mark.slow)])
-def test_idle_worker_holds_four_connections(engine: Engine, make_queue: MakeQueue, workers: int) -> None:
+def test_idle_worker_holds_four_connections(engine: Engine, make_queue: MakeQueue) -> None:
     def count_connections() -> Any:
         query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'idle'"
         with engine.connect() as connection:
             return connection.scalar(text(query))
 
-    insert_jobs(engine, workers * 10)
+    insert_jobs(engine, 100)
     named = create_engine(engine.url, connect_args={"application_name": "idle"})
-    queue = make_queue(named, workers=workers, retention_period="1h")
+    queue = make_queue(named, workers=10, retention_period="1h")
     queue.register("t", lambda claim: None)
     queue.start()
     eventually(all_settled(engine))

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.worker.executor import DaemonThreadPool, Executor
 from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.prefetch import Prefetch
 from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -127,9 +127,7 @@ async def unreachable_handler(_: brooq.Claim) -> None:
 def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     loop.close()
-    tracker = AttemptTracker(
-        "w", EventReporter(Metrics(CollectorRegistry())), DispatcherWakeups(), Wakeup(), LimitedTopics()
-    )
+    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), Wakeup(), Wakeup(), LimitedTopics())
     runner = Runner(tracker, cast(Any, None), None, None, cast(Any, None))
     executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=Prefetch(3000))
     handler = Handler("t", unreachable_handler, HandlerOptions().resolve(Config()), is_async=True)

@@ -98,7 +98,7 @@ def test_limit_holds_jobs_back_without_writing_to_them(
     before = execute(engine, versions)
 
     start(options, workers=8)
-    start(options, workers=8, prefetch=100)  # with two dispatchers
+    start(options, workers=8, prefetch=100)
     eventually(lambda: LeaseLog(engine).peak() >= running)
     run_plain_jobs(engine)
 

@@ -12,7 +12,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.worker.dispatcher import DispatcherGroup
+from sqlalchemy_brooq.worker.dispatcher import Dispatcher
 from tests.support.queues import MakeQueue, add_jobs
 from tests.support.recording import capture_notifications
 from tests.support.waiting import eventually
@@ -43,7 +43,7 @@ def test_only_own_schema_is_woken(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, producer: Select, worker: Select
 ) -> None:
     woken: list[Any] = []
-    monkeypatch.setattr(DispatcherGroup, "check_for_jobs", lambda _, topics=("listening",): woken.extend(topics))
+    monkeypatch.setattr(Dispatcher, "check_for_jobs", lambda _, topics=("listening",): woken.extend(topics))
     queue = make_queue(worker(engine, SCHEMA))
     in_process = producer is worker
     if not in_process:

@@ -208,35 +208,6 @@ def test_orphans_are_released_at_shutdown(
     assert count_by_state(engine) == {"pending": 4}
 
 
-@pytest.mark.slow
-def test_orphan_search_spares_claims_of_other_dispatcher(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    runs: list[UUID] = []
-    searches: list[str] = []
-    running = threading.Event()
-    queue = make_queue(engine, workers=100)
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        runs.append(claim.id)
-        running.set()
-        claim.wait(0.5)
-
-    def delay(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        if "orphaned AS" in statement:
-            searches.append(statement)
-            if len(searches) == 1:
-                running.wait(0.5)  # the other dispatcher must not search or claim meanwhile
-
-    event.listen(engine, "before_cursor_execute", delay)
-    lose_next_response(queue)
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert searches
-    assert len(runs) == 4
-
-
 def test_outcome_with_lost_response_counts_as_written(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, workers=1, lease="10m")

@@ -106,7 +106,7 @@ def test_first_claim_obeys_the_override_and_the_other_limits(
     set_limits(engine, **override)
 
     start(declared, workers=8)
-    start(declared, workers=8, prefetch=100)  # with two dispatchers
+    start(declared, workers=8, prefetch=100)
 
     assert_stays_at(engine, processing=running, pending=8 - running)
     assert len(LeaseLog(engine).claims) == running

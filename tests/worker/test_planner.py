@@ -1,4 +1,4 @@
-"""Claim planning: the order of topics, the schedule of searches, and slot reservation."""
+"""Claim planning: the order of topics and the schedule of searches."""
 
 from __future__ import annotations
 
@@ -112,30 +112,6 @@ def test_single_busy_topic_gets_every_slot() -> None:
 
 def test_size_of_request_depends_on_slots_not_on_topics() -> None:
     assert len(RoundRobin([f"t{n}" for n in range(1_000)]).request(2).branches) <= 20
-
-
-def test_claim_in_progress_does_not_hide_jobs_that_a_search_has_found() -> None:
-    round_robin, backlog = RoundRobin(), Backlog(0, "a")
-    round_robin.update({backlog: position(5)}, complete=True)
-    full, empty = round_robin.request(1), round_robin.request(1)
-
-    round_robin.update({backlog: position(2)}, complete=False)
-    round_robin.record(full, [make_claim(0, "a", 8)])
-    round_robin.record(empty, [])
-
-    assert [branch.cursor for branch in round_robin.request(1).branches] == [position(2)]
-
-
-def test_late_result_does_not_hide_jobs_that_another_claim_has_found() -> None:
-    round_robin, backlog = RoundRobin(), Backlog(0, "a")
-    round_robin.update({backlog: position(1)}, complete=True)
-    late = round_robin.request(5)
-    round_robin.update({backlog: position(2)}, complete=True)
-    round_robin.record(round_robin.request(1), [make_claim(0, "a", 2)])
-
-    round_robin.record(late, [make_claim(0, "a", 1)])
-
-    assert round_robin.backlogs() == [backlog]
 
 
 # -- ClaimPlanner
@@ -287,20 +263,21 @@ def test_job_of_short_transaction_does_not_wait_for_full_search(monkeypatch: pyt
     assert not simulation.ready
 
 
-def test_reserved_slots_are_not_requested_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_claim_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
     (planner,), first = simulation.planners, simulation.request()
 
-    assert first.want == 10
-    assert planner.take(3.0) is None
     planner.done(first, None, 1.0, 1.0)
+
+    assert first.want == 10
     assert planner.take(3.0) == first
 
 
 def test_slots_that_become_free_during_planning(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
-    (planner,), _ = simulation.planners, simulation.request()  # another dispatcher has reserved all ten slots
-    free = iter([4, 14])  # it has just submitted six jobs, and then handlers finish
+    (planner,), request = simulation.planners, simulation.request()
+    planner.done(request, None, 1.0, 1.0)
+    free = iter([0, 4])
     simulation.executor.free = lambda _: next(free)
 
     assert planner.take(3.0) is None
@@ -323,19 +300,3 @@ def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> No
     assert stopped.wait(WAIT_TIMEOUT)
     thread.join()
     assert planner.take(9.0) is None
-
-
-def test_suspension_and_claims_are_mutually_exclusive(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulation = Simulation(monkeypatch)
-    (planner,), request = simulation.planners, simulation.request()
-
-    assert not planner.suspend()
-    planner.done(request, None, 1.0, 1.0)
-    # A failed suspend() must not block claims, because it may never be retried.
-    assert planner.take(2.0) == request
-    planner.done(request, None, 2.0, 2.0)
-
-    assert planner.suspend()
-    assert planner.take(3.0) is None
-    planner.resume()
-    assert planner.take(3.0) == request

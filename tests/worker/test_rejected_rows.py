@@ -37,7 +37,7 @@ def test_rejected_claim_does_not_block_other_jobs(
     add_jobs(engine, brooq.Job("t"))
     eventually(lambda: count_by_state(engine) == {"done": 31, "pending": 1})
     rejected = [vars(record) for record in caplog.records if "could not claim" in record.getMessage()]
-    assert 1 <= len(rejected) <= 2  # once per dispatcher
+    assert len(rejected) == 1
     assert (rejected[0]["event"], rejected[0]["job_id"]) == ("JobRejected", str(bad))
 
 

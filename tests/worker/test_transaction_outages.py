@@ -30,7 +30,7 @@ from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, 
 from tests.support.sync_async import LEVELS, MakeHarness, only_async, write_effect
 from tests.support.waiting import eventually, job_row
 
-TERMINATE_DISPATCHERS = (
+TERMINATE_DISPATCHER = (
     "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
     " WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%picked%'"
 )
@@ -93,7 +93,7 @@ def test_lost_commit_response_is_resolved(make_harness: MakeHarness, *, outage: 
         connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
         if outage:
             with harness.engine.begin() as other:
-                other.execute(text(TERMINATE_DISPATCHERS))
+                other.execute(text(TERMINATE_DISPATCHER))
         raise OperationalError("COMMIT", {}, ConnectionError("no response"))
 
     commits = AtFirstCommit(harness.sync_engine, commit_and_lose)

@@ -1,7 +1,7 @@
 """This library, with default settings except for concurrency, prefetch and backoff.
 
 ``ours:async`` uses async handlers, and ``ours:threads`` sync handlers on eight threads with prefetch. ``ours:command``
-runs async handlers through ``brooq-worker run``. ``ours:one-dispatcher`` is ``ours:async`` without a second dispatcher.
+runs async handlers through ``brooq-worker run``.
 """
 
 from __future__ import annotations
@@ -22,11 +22,10 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.models import metadata
-from sqlalchemy_brooq.worker import worker
 from tests.benchmark.contestants import Contestant, JobTableContestant, Kind, Parent, Rates
 from tests.benchmark.tasks import TOPIC, EnqueueBulk, EnqueueSingle, Progress, RunWorker, batch_numbers
 
-Variant = Literal["async", "threads", "command", "one-dispatcher"]
+Variant = Literal["async", "threads", "command"]
 
 THREADS: Final = 8
 BATCH_SIZE: Final = 10_000
@@ -41,8 +40,7 @@ class Ours(JobTableContestant):
 
     def __init__(self, variant: Variant) -> None:
         self.name = f"brooq, {variant}"
-        self.variant = variant
-        self.kind: Kind = "async" if variant == "one-dispatcher" else variant
+        self.kind: Kind = variant
 
     def versions(self) -> Mapping[str, str]:
         return {name: version(name) for name in ("sqlalchemy-brooq", "SQLAlchemy", "psycopg")}
@@ -56,8 +54,6 @@ class Ours(JobTableContestant):
         if self.kind == "command":
             _run_command(task, parent)
             return
-        if self.variant == "one-dispatcher":
-            worker.SECOND_DISPATCHER_CAPACITY = sys.maxsize  # type: ignore[misc]
         queue = make_queue(task, progress, sync=self.kind == "threads")
         parent.wait_for_start()
         with queue:
