@@ -68,8 +68,6 @@ class Database:
         self._session_factory = session_factory
         self._session_classes = session_classes
         self._worker_engine = worker_engine
-        self.common_engine = None if worker_engine else sync_engine(engine)
-        """The application's engine, if the worker's own connections have the same role and settings."""
         self._derived: Engine | None = None
         self._derived_from: object = None
 

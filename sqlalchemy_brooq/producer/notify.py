@@ -97,14 +97,14 @@ def subscribe(callback: Subscriber) -> Callable[[], object]:
 
 
 @contextmanager
-def transaction(transactions: Transactions, *, throttle: bool = False) -> Iterator[tuple[Connection, JobChanges]]:
+def transaction(transactions: Transactions) -> Iterator[tuple[Connection, JobChanges]]:
     """Yield a connection in a new transaction, and changes to fill in. They are reported after the commit."""
     changes = JobChanges()
     with transactions() as connection:
         yield connection, changes
         changes.find_table(connection)
     _publish(connection, changes)
-    _send(transactions, _notifications(connection, changes, throttle=throttle), connection.dialect)
+    _send(transactions, _notifications(connection, changes, throttle=False), connection.dialect)
 
 
 def report(connection: Connection, changes: JobChanges) -> None:

@@ -154,9 +154,7 @@ class InlineWorker:
         self._executor = _InlineExecutor(self.tracker, runner)
         served = {topic: handler for topic, handler in handlers.items() if topics is None or topic in topics}
         self._planner = _SingleJobPlanner(served, self._executor)
-        self._dispatcher = Dispatcher(
-            self._store, handlers, self._planner, self.tracker, self._executor, runner, wakeup
-        )
+        self._dispatcher = Dispatcher(self._store, handlers, self._planner, self.tracker, self._executor, wakeup)
 
     def drain(self, limit: int) -> list[AttemptRecord]:
         """Run jobs until none is ready or the worker crashes."""

@@ -13,8 +13,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextvars import Context, copy_context
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
@@ -26,7 +25,6 @@ from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
 from sqlalchemy_brooq.outcomes import RELEASED, Outcome
 from sqlalchemy_brooq.payload import ReturnType
-from sqlalchemy_brooq.producer.insert import InsertParams
 from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
@@ -98,8 +96,6 @@ class Attempt:
     connecting: bool = False
     """Whether a transactional handler still waits for its connection, or never got it and was not called."""
     outcome: Outcome | None = None
-    chained: Sequence[InsertParams] = ()
-    """The jobs that the dispatcher inserts together with the outcome."""
     rejections: int = 0
     """How many times the database has rejected the outcome."""
     unconfirmed: dict[JobState, Outcome] | None = None
@@ -109,7 +105,6 @@ class Attempt:
     transaction_failed: bool = False
     """Whether the worker's part of the attempt's transaction raised. ``retry_on`` does not apply to that."""
     _concluded: bool = False
-    _chain_context: Context | None = None
     # Where an interruption is delivered. Without either, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
     _thread: _InterruptibleThread | None = None
@@ -247,15 +242,6 @@ class Attempt:
         finally:
             thread.accepts_exceptions = True
             self.claim.check()
-
-    def attach_chain(self, jobs: Sequence[InsertParams]) -> None:
-        """Have the dispatcher insert *jobs* together with the outcome. Call this in the handler's context."""
-        self.chained, self._chain_context = jobs, copy_context()
-
-    def detach_chain(self) -> Context:
-        """Undo `attach_chain`, and return the context in which the jobs were chained."""
-        context, self._chain_context, self.chained = self._chain_context, None, ()
-        return context or Context()
 
     def mark_unconfirmed(self, outcome: Outcome) -> None:
         """Remember that *outcome* was sent to the database and may have been written."""

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from sqlalchemy_brooq.claim import Claim, counted_attempts
-from sqlalchemy_brooq.db.errors import format_error, isolate_rejected_rows
+from sqlalchemy_brooq.db.errors import isolate_rejected_rows
 from sqlalchemy_brooq.outcomes import RETURNED, SUCCESS, Outcome
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker import retry
@@ -22,7 +22,6 @@ from sqlalchemy_brooq.worker.events import claim_fields
 from sqlalchemy_brooq.worker.executor import Executor
 from sqlalchemy_brooq.worker.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.roundrobin import ClaimRequest
-from sqlalchemy_brooq.worker.runner import Runner
 from sqlalchemy_brooq.worker.search import POLL_JITTER
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import (
@@ -49,7 +48,6 @@ class Dispatcher(Service):
         planner: Decides what to claim.
         tracker: Tracks the attempts and buffers their outcomes.
         executor: Receives the newly claimed attempts.
-        runner: Commits the chains of a batch that has failed.
         wakeup: The signal that *tracker* sets when an outcome is ready.
     """
 
@@ -62,7 +60,6 @@ class Dispatcher(Service):
         planner: ClaimPlanner,
         tracker: AttemptTracker,
         executor: Executor,
-        runner: Runner,
         wakeup: Wakeup,
     ) -> None:
         super().__init__(wakeup)
@@ -72,7 +69,6 @@ class Dispatcher(Service):
         self._planner = planner
         self._tracker = tracker
         self._executor = executor
-        self._runner = runner
         self._lease = store.lease.total_seconds()
         self._orphans = OrphanRecovery(self._lease)
 
@@ -145,7 +141,7 @@ class Dispatcher(Service):
         batch.sort(key=lock_order)
         batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see store._prepare_settle()
         try:
-            settlements = [Settlement(attempt.claim, outcome_of(attempt), attempt.chained) for attempt in batch]
+            settlements = [Settlement(attempt.claim, outcome_of(attempt)) for attempt in batch]
             result = self._store.settle_and_claim(settlements, request)
         except Exception as error:
             # The statement may have committed, and only its response was lost or unreadable.
@@ -153,9 +149,6 @@ class Dispatcher(Service):
                 attempt.mark_unconfirmed(outcome_of(attempt))
             if request is not None:
                 self._orphans.start(time.monotonic())
-            if any(attempt.chained for attempt in batch):
-                self._split_off_chains(batch, error)
-                return ()
             if not isinstance(error, BatchRejected):
                 self._tracker.outcomes.put_back(batch)
             raise
@@ -182,16 +175,6 @@ class Dispatcher(Service):
             self._planner.search_now()  # to find out when the hold ends
         if returned := {attempt.claim.topic for attempt in written if attempt.outcome is RETURNED}:
             self._store.notify(returned)
-
-    def _split_off_chains(self, batch: list[Attempt], error: Exception) -> None:
-        """Retry a failed batch without its chains, any of which may have been rejected or blocked."""
-        log.warning("could not commit a batch with chained jobs; committing them separately: %s", format_error(error))
-        self._planner.hint()  # the claim has failed too
-        for attempt in batch:
-            if attempt.chained:
-                self._runner.commit_chain(attempt)
-            else:
-                self._tracker.outcomes.put(attempt)
 
     def _submit(self, result: DispatchResult, lease_end: float) -> None:
         """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""

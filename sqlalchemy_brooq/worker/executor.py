@@ -139,8 +139,8 @@ class Executor:
     def linger(self) -> None:
         """Wait briefly for the running handlers while they keep the CPU busy, so that the next batch is larger.
 
-        More handlers would only compete for the GIL. Transactional and chaining handlers finish one by one, as do all
-        that take about as long as a statement. They would cause a statement for every few jobs.
+        More handlers would only compete for the GIL. Transactional handlers finish one by one, as do all that take
+        about as long as a statement. They would cause a statement for every few jobs.
         """
         if not self._should_linger:
             return
@@ -335,7 +335,7 @@ class Executor:
         with self._condition:
             self._running.pop(attempt, None)
             is_prefetching = seconds >= MIN_LINGER_RUN_TIME and bool(self._waiting)
-            self._should_linger = is_prefetching or attempt.handler.options.transactional or bool(attempt.chained)
+            self._should_linger = is_prefetching or attempt.handler.options.transactional
             admitted = self._admit() if self._waiting else []
             idle = not self._running
             if idle or not self._admitting:

@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import threading
-import time
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from sqlalchemy import Engine
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, object_session
+from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import payload, tracing
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
@@ -29,32 +26,24 @@ from sqlalchemy_brooq.errors import (
     find_exception,
     mark_misuse,
 )
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, is_plain
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
-from sqlalchemy_brooq.producer import insert
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.telemetry.logs import format_traceback
-from sqlalchemy_brooq.util.compat import has_application_listener, shard_router
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker import retry
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, outcome_of
+from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.eventloop import run_in_thread
 from sqlalchemy_brooq.worker.limits import has_key_limit
 from sqlalchemy_brooq.worker.middleware import MiddlewareCall
 from sqlalchemy_brooq.worker.steps import AttemptSteps, RunBlocking
 from sqlalchemy_brooq.worker.store import JobStore
-from sqlalchemy_brooq.worker.transaction import AttemptTransaction, chained_jobs
+from sqlalchemy_brooq.worker.transaction import AttemptTransaction
 
 if TYPE_CHECKING:  # OpenTelemetry is optional
     from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 _MAX_RESULT_CHARS: Final = 2**23
 """Maximum length of a result as JSON. A larger one would delay the other outcomes in its batch."""
-_MAX_BATCHED_JOBS: Final = 10
-_MAX_BATCHED_CHARS: Final = 2**14
-"""For the same reason, a chain with more jobs, or with longer payloads in total, gets a transaction of its own."""
-_BATCH_RETRY_DELAY: Final = 10.0
-"""Seconds for which chains are not batched after a batch has failed."""
 
 
 class Runner:
@@ -64,10 +53,9 @@ class Runner:
         tracker: Receives the outcomes.
         sessions: The session factory for sync handlers.
         async_sessions: The session factory for async handlers, if the application's engine is async.
-        serializer: The engine's ``json_serializer``, for results and batched chains.
+        serializer: The engine's ``json_serializer``, for results.
         store: Stores the steps of handlers.
         run_blocking: Runs a blocking function on behalf of an async handler.
-        batch_engine: The application's engine, if the dispatcher connects like it. Otherwise no chain is batched.
         expects_deployments: Whether a newer worker may be able to read a payload that this one cannot.
     """
 
@@ -79,7 +67,6 @@ class Runner:
         serializer: payload.Serializer | None,
         store: JobStore,
         run_blocking: RunBlocking = run_in_thread,
-        batch_engine: Engine | None = None,
         expects_deployments: bool = True,
     ) -> None:
         self._tracker = tracker
@@ -88,8 +75,6 @@ class Runner:
         self._serializer = serializer
         self._store = store
         self._run_blocking = run_blocking
-        self._batch_engine = batch_engine
-        self._batch_after = 0.0
         self._expects_deployments = expects_deployments
 
     def run_sync(self, attempt: Attempt) -> None:
@@ -153,7 +138,7 @@ class Runner:
             return None
         outcome = self._call(attempt)
         state = claim_state(attempt.claim)
-        if state.try_close() and (not state.chained or self._try_batch(attempt, outcome)):
+        if state.try_close() and not state.chained:
             return outcome
         self._run_transaction(attempt, outcome)
         return None
@@ -166,63 +151,13 @@ class Runner:
             return None
         outcome = await self._acall(attempt)
         state = claim_state(attempt.claim)
-        if state.try_close() and (not state.chained or self._try_batch(attempt, outcome)):
+        if state.try_close() and not state.chained:
             return outcome
         if make_session is None:
             await self._run_blocking(partial(self._run_transaction, attempt, outcome))
         else:
             await AttemptTransaction(self._tracker, attempt).run_async(make_session(), outcome)
         return None
-
-    def _try_batch(self, attempt: Attempt, outcome: Outcome) -> bool:
-        """Pass *outcome* and the chained jobs to the dispatcher. Return False if they need their own transaction."""
-        jobs = claim_state(attempt.claim).chained
-        observes_commit = attempt.handler.middleware or tracing.active
-        if observes_commit or time.monotonic() < self._batch_after or not self._can_bypass_session:
-            return False
-        if len(jobs) > _MAX_BATCHED_JOBS or not all(map(is_plain, jobs)) or any(map(object_session, jobs)):
-            return False
-        try:
-            rows = [insert.prepare(job, self._serializer) for job in chained_jobs(attempt.claim)]
-        except Exception:  # noqa: BLE001 - the transaction raises it again, and retry_on does not apply there
-            return False
-        if sum(len(row.payload) for row in rows) > _MAX_BATCHED_CHARS:
-            return False
-        if attempt.conclude():  # first, or the watchdog's outcome could be written with the chain
-            attempt.attach_chain(rows)
-            self._tracker.settle(attempt, outcome)
-        return True
-
-    @cached_property
-    def _can_bypass_session(self) -> bool:
-        """Whether the dispatcher inserts a job as a session would. Listeners may set a role or a tenant."""
-        if (engine := self._batch_engine) is None:
-            return False
-        if has_application_listener(engine, "begin") or has_application_listener(engine.pool, "checkout"):
-            return False
-        with self._async_sessions().sync_session if self._async_sessions else self._sessions() as session:
-            has_setup = session.in_transaction() or has_application_listener(session, "after_begin")
-            return not (has_setup or shard_router(session)) and session.get_bind(**BIND_ARGUMENTS) is engine
-
-    def commit_chain(self, attempt: Attempt) -> None:
-        """Start to commit an outcome and its chain in a transaction of their own, after their batch has failed."""
-
-        def commit() -> None:
-            try:
-                AttemptTransaction(self._tracker, attempt, outcome).run_sync(self._sessions(), outcome)
-            except Exception as error:  # noqa: BLE001
-                if attempt.outcome is outcome:  # no session could be created
-                    self._tracker.fail(attempt, error)
-                self._tracker.reporter.raised(attempt.claim, error, format_traceback(error))
-
-        # Meanwhile, further chains that are blocked occupy slots, instead of the dispatcher and ever more threads.
-        self._batch_after = time.monotonic() + _BATCH_RETRY_DELAY
-        outcome = outcome_of(attempt)
-        context = attempt.detach_chain()
-        try:
-            threading.Thread(target=context.run, args=(commit,), name="brooq-chain", daemon=True).start()
-        except RuntimeError as error:
-            self._tracker.fail(attempt, error)
 
     def _run_transaction(self, attempt: Attempt, outcome: Outcome | Callable[[Session], Outcome]) -> None:
         AttemptTransaction(self._tracker, attempt).run_sync(self._sessions(), outcome)

@@ -33,7 +33,7 @@ from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.batches import requeue_for_next_batch
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_lock_timeout
 from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
-from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import LogEvent, log
@@ -46,8 +46,6 @@ LOCKED_RETRY_DELAY: Final = 0.05
 """Seconds before retrying an outcome whose row was locked by another transaction."""
 QUARANTINE_TIME: Final = 60.0
 """Seconds before a job whose update was rejected is retried individually."""
-BATCH_LOCK_TIMEOUT: Final = "100ms"
-"""How long a batch with chained jobs waits for a lock, and so delays the dispatcher."""
 BRIEF_LOCK_TIMEOUT: Final = "2ms"
 """Stands in for NOWAIT, which an INSERT does not have."""
 
@@ -105,11 +103,10 @@ class SearchResult(NamedTuple):
 
 
 class Settlement(NamedTuple):
-    """A claim, its outcome, and the jobs to insert if that is written."""
+    """A claim and its outcome."""
 
     claim: Claim
     outcome: Outcome
-    chained: Sequence[insert.InsertParams] = ()
 
 
 class DispatchResult(NamedTuple):
@@ -198,7 +195,6 @@ class JobStore:
 
         A request whose topic needs a lock takes several statements, and cannot be combined with *settlements*.
         No request can be combined with a hold, which it would not see.
-        Chained jobs are inserted by a second statement in the same transaction.
 
         Raises:
             BatchRejected: One of *settlements* cannot be written. Nothing was changed.
@@ -351,34 +347,14 @@ class JobStore:
         statement, parameters = _prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
         if request is not None:
             parameters |= {"lease": self.lease, "want": request.want, **request_parameters(request)}
-        chains = {n: settlement.chained for n, settlement in enumerate(settlements, 1) if settlement.chained}
-        if chains:
-            rows, sent_at = self._execute_and_chain(chains, statement, worker=self._worker, **parameters)
-        else:
-            rows, sent_at = self.execute(statement, worker=self._worker, **parameters), self._connection.sent_at
+        rows = self.execute(statement, worker=self._worker, **parameters)
+        sent_at = self._connection.sent_at
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
         wakes_resolver = bool(settlements) and rows[0].awaited
         # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
         return DispatchResult(unwritten, *self._load_claims(rows), sent_at, wakes_resolver)
-
-    def _execute_and_chain(
-        self, chains: Mapping[int, Sequence[insert.InsertParams]], settle: Executable, **parameters: Any
-    ) -> tuple[Rows, float | None]:
-        """Run *settle*, and insert the chained jobs of the outcomes that it wrote. *chains* is keyed by position.
-
-        Returns:
-            The rows of *settle*, and the monotonic time at which its transaction began.
-        """
-        transactions = partial(self._connection.transaction, timeout=self._timeout)
-        with notify.transaction(transactions, throttle=True) as (connection, changes):
-            sent_at = self._connection.sent_at
-            connection.execute(configure_transaction(BATCH_LOCK_TIMEOUT))
-            rows = connection.execute(settle, parameters).all()
-            missing = set(rows[0].missing)
-            insert.insert_transient(connection, [job for n in chains if n not in missing for job in chains[n]], changes)
-        return rows, sent_at
 
     def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
         if topic.keys is not None:

@@ -56,16 +56,15 @@ class AttemptTransaction:
     Args:
         tracker: Receives the result.
         attempt: The attempt.
-        concluded: The outcome, if the attempt was already concluded for a batch that has failed.
     """
 
     _guarded: GuardedSession
 
-    def __init__(self, tracker: AttemptTracker, attempt: Attempt, concluded: Outcome | None = None) -> None:
+    def __init__(self, tracker: AttemptTracker, attempt: Attempt) -> None:
         self._tracker = tracker
         self._attempt = attempt
         self._claim = attempt.claim
-        self._outcome = concluded
+        self._outcome: Outcome | None = None
         self._committed = False
         self._in_handler = False
         self._batch: AttemptBatch | None = None
@@ -192,10 +191,9 @@ class AttemptTransaction:
         # Our own statement must return within a lease. The handler's writes below are subject to its timeouts.
         self._attempt.watch_connection(self._guarded)
         self._guarded.open()
-        if self._outcome is None:  # a concluded attempt has no timeouts
-            self._attempt.lend_connection(self._guarded)
+        self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
-        jobs = chained_jobs(self._claim)
+        jobs = _chained_jobs(self._claim)
         if any(map(conflict_key, jobs)):
             self._enqueue_keyed(jobs)
         elif jobs:
@@ -281,7 +279,7 @@ class AttemptTransaction:
         self._attempt.forget_connection()
 
 
-def chained_jobs(claim: Claim) -> list[Job]:
+def _chained_jobs(claim: Claim) -> list[Job]:
     """Return the new jobs that *claim* has chained and their new ancestors, with ``chained_by`` in their ``meta``."""
     jobs = [job for job in claim_state(claim).chained if instance_state(job).key is None]
     jobs += new_ancestors(jobs)

@@ -119,7 +119,7 @@ class Worker:
 
         serializer = json_serializer(self._engine.dialect)
         sessions = database.sessions(self._engine), database.async_sessions()
-        runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED), batch_engine=database.common_engine)
+        runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED))
         self._loop = HandlerLoop(loop)
         self._executor = Executor(self._tracker, runner, self._loop, config.workers, prefetch, options.max_memory)
         self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
@@ -127,9 +127,7 @@ class Worker:
         poll_interval = config.poll_interval.total_seconds()
         self._planner = ClaimPlanner(handlers, limited, self._executor, poll_interval, self._unavailable_topics)
         store = self._store(Dispatcher.name)
-        self._dispatcher = Dispatcher(
-            store, handlers, self._planner, self._tracker, self._executor, runner, dispatcher_wakeup
-        )
+        self._dispatcher = Dispatcher(store, handlers, self._planner, self._tracker, self._executor, dispatcher_wakeup)
 
         self._loop_monitor = LoopMonitor(
             self._loop, self._executor, self._dispatcher.check_for_jobs, enabled=bool(self._async_topics)

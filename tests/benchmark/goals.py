@@ -94,12 +94,11 @@ def _bulk(contestant: str, metric: str = "jobs/s") -> Measurement:
 
 
 def _everyday_goals() -> Iterator[Goal]:
-    for case, label, goal in (
-        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row", None),
-        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads", None),
-        ("chain", "handlers that call `claim.chain` ÷ handlers that do nothing, 50 threads", 0.4),
+    for case, label in (
+        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row"),
+        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads"),
     ):
-        yield Goal(label, Measurement("everyday", case, THREADS, "ratio"), goal=goal)
+        yield Goal(label, Measurement("everyday", case, THREADS, "ratio"))
     built = _bulk(ASYNC, "jobs/s with construction")
     yield Goal("bulk enqueue, including `Job()` construction ÷ pgqueuer on asyncpg", built, _bulk(PGQUEUER), goal=0.8)
     for case, size in (("1,000 jobs/s", 1), ("1,000 jobs/s in batches", JOBS_PER_BATCH)):

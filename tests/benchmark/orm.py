@@ -17,7 +17,6 @@ from tests.benchmark.trial import DRAIN_TIMEOUT, Trial
 
 POOL_SIZE: Final = 12
 TRANSACTION_THREADS: Final = 8
-CHAIN_THREADS: Final = 50
 TURNS: Final = 10
 POLL_INTERVAL: Final = 0.03
 _UNFINISHED: Final = text(
@@ -56,12 +55,6 @@ def transactional(trial: Trial, engine: Engine) -> tuple[float, float]:
     count = trial.scaled(2_000)
     rate = _drain_rate(engine, insert, count, TRANSACTION_THREADS, transactional=True)
     return rate, count / _time_commits(engine, _order, count, TRANSACTION_THREADS)
-
-
-def chain(trial: Trial, engine: Engine) -> tuple[float, float]:
-    """Run handlers that chain a job of a topic without a handler, and handlers that do nothing."""
-    rate = _drain_rate(engine, lambda claim: claim.chain(brooq.Job("successor")), trial.scaled(3_000), CHAIN_THREADS)
-    return rate, _drain_rate(engine, lambda _claim: None, trial.scaled(20_000), CHAIN_THREADS)
 
 
 def _job(number: int) -> brooq.Job:

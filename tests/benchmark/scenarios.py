@@ -105,7 +105,7 @@ def defaults(trial: Trial) -> Metrics:
     "Everyday operations, relative to their baselines",
     kinds={"threads"},
     metrics={"ratio": 2, "jobs/s": 0, "baseline/s": 0},
-    cases=[Case(compare.__name__, compare=compare) for compare in (orm.add, orm.transactional, orm.chain)],
+    cases=[Case(compare.__name__, compare=compare) for compare in (orm.add, orm.transactional)],
 )
 def everyday(trial: Trial, compare: Callable[[Trial, Engine], tuple[float, float]]) -> Metrics:
     with trial.server.database(trial.contestant) as database:

@@ -48,9 +48,7 @@ def test_publishing_one_scenario_keeps_the_others(server_url: URL, tmp_path: Pat
 
     first, *others = json.loads(output.read_text())["results"]
     assert first == kept
-    assert [(result["case"], result["error"]) for result in others] == [
-        (case, None) for case in ("add", "transactional", "chain")
-    ]
+    assert [(result["case"], result["error"]) for result in others] == [("add", None), ("transactional", None)]
 
 
 def test_application_is_measured_by_the_rows_of_its_jobs(server_url: URL, tmp_path: Path) -> None:

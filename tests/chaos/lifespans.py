@@ -20,8 +20,8 @@ _sync_resource: Final[ContextVar[threading.Event]] = ContextVar("sync_resource")
 _async_resource: Final[ContextVar[threading.Event]] = ContextVar("async_resource")
 
 
-def add_lifespans(queue: brooq.Queue, wrapped: str, foreign_topic: str | None) -> None:
-    """Check the handlers of the *wrapped* topics. The worker's pools do not include *foreign_topic*."""
+def add_lifespans(queue: brooq.Queue, foreign_topic: str | None) -> None:
+    """Check all handlers. The worker's pools do not include *foreign_topic*."""
 
     @queue.lifespan
     def sync_lifespan() -> Iterator[None]:
@@ -33,7 +33,7 @@ def add_lifespans(queue: brooq.Queue, wrapped: str, foreign_topic: str | None) -
         with _opened(_async_resource):
             yield
 
-    @queue.middleware(topics=wrapped)
+    @queue.middleware
     def check(claim: brooq.Claim) -> Iterator[None]:
         if claim.topic == foreign_topic:
             _report(OUTSIDE_POOL)

@@ -15,7 +15,7 @@ from tests.chaos.worker import run_worker
 from tests.chaos.workload import EngineKind
 from tests.support.waiting import eventually
 
-WORKER_KINDS: Final[tuple[EngineKind, ...]] = ("sync", "async", "batching")
+WORKER_KINDS: Final[tuple[EngineKind, ...]] = ("default-pool", "async", "sync")
 
 PROCESS_CONTEXT: Final = multiprocessing.get_context("forkserver")
 """On a busy machine, a fresh interpreter would take longer to start than a worker gets to live."""

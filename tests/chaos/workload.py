@@ -46,10 +46,9 @@ CHANGED_TOPIC: Final = "changed"
 CHANGED_JOBS: Final = 10
 MAX_ATTEMPTS: Final = 5
 
-EngineKind = Literal["sync", "async", "batching"]
-"""A batching worker is a sync one whose middleware spares the workload, so that it writes chains in batches."""
-POOLS: Final[dict[EngineKind, frozenset[str]]] = {"sync": frozenset({"default"})}
-"""The workers of the other kinds serve all pools."""
+EngineKind = Literal["sync", "async", "default-pool"]
+POOLS: Final[dict[EngineKind, frozenset[str]]] = {"default-pool": frozenset({"default"})}
+"""That kind of worker is a sync one. The workers of the other kinds serve all pools."""
 
 TABLES: Final = """
 CREATE TABLE effect (job_id uuid NOT NULL, kind text NOT NULL, worker text NOT NULL);
@@ -126,9 +125,8 @@ def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> bro
         queue.task(CHANGED_TOPIC)(lambda n, unit: f"{n} {unit}")
     register_workflows(queue, is_async=kind == "async")
     register_flow_control(queue)
-    wrapped = "host.*" if kind == "batching" else "*"
-    add_host_tasks(queue, wrapped)
-    add_lifespans(queue, wrapped, BACKFILL_TOPIC if kind in POOLS else None)
+    add_host_tasks(queue)
+    add_lifespans(queue, BACKFILL_TOPIC if kind in POOLS else None)
     return queue
 
 

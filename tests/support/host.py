@@ -68,10 +68,10 @@ def host_process(*engines: Engine) -> Iterator[None]:
         yield
 
 
-def add_host_tasks(queue: brooq.Queue, wrapped: str = "*") -> list[brooq.Task[[int], tuple[int, str | None]]]:
-    """Register the application's tasks, and its middleware for the *wrapped* topics."""
+def add_host_tasks(queue: brooq.Queue) -> list[brooq.Task[[int], tuple[int, str | None]]]:
+    """Register the application's tasks and middleware."""
 
-    @queue.middleware(topics=wrapped)
+    @queue.middleware
     def remember_topic(claim: brooq.Claim) -> Iterator[None]:
         token = current_topic.set(claim.topic)
         try:

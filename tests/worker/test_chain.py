@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import threading
-from collections.abc import Callable
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -17,11 +16,10 @@ from sqlalchemy import URL, create_engine, event, text
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.queue import queue_state
 from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.sync_async import MakeHarness, QueueHarness, only_sync, write_effect
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import eventually, job_row
 
 LOCK_WAIT = (
     "SELECT extract(epoch FROM max(clock_timestamp() - waitstart))::float FROM pg_locks "
@@ -311,49 +309,33 @@ def test_result_rejected_by_server_is_dropped(
     assert [record for record in caplog.records if record.levelno == logging.ERROR and "result" in record.message]
 
 
-def settle_together(
-    harness: QueueHarness, *chained: brooq.Job | None, before: Callable[[list[UUID]], object] = len
-) -> list[UUID]:
-    """Run a parent for each of *chained*, holding the dispatcher back so that their outcomes form one batch."""
-    started, held, released = threading.Event(), threading.Event(), threading.Event()
-
-    @event.listens_for(queue_state(harness.queue).worker_engine(), "before_cursor_execute")
-    def hold(*_: Any) -> None:
-        if threading.current_thread().name == "brooq-dispatcher" and started.is_set():
-            held.set()
-            released.wait(WAIT_TIMEOUT)
+def start_parents(harness: QueueHarness, *chained: brooq.Job | None) -> list[UUID]:
+    """Start a parent for each of *chained*, and return their ids."""
 
     def handle(claim: brooq.Claim) -> None:
-        started.set()
-        held.wait(WAIT_TIMEOUT)
         if job := chained[claim.payload]:
             claim.chain(job)
 
     harness.ordinary("t", handle, max_attempts=1, as_handler=True)
     ids = harness.add(*(brooq.Job("t", n) for n in range(len(chained))))
     harness.start()
-    eventually(lambda: held.is_set() and (health := harness.queue.health()) and not health.busy)
-    before(ids)
-    released.set()
     return ids
 
 
-def test_batch_inserts_only_the_chains_of_written_outcomes(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=8)
-    with harness.engine.connect() as other:
+def test_lost_lease_discards_chain(make_harness: MakeHarness) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
 
-        def interfere(ids: list[UUID]) -> None:
-            other.execute(text("UPDATE job SET locked_by = 'other' WHERE id = :id"), {"id": ids[1]})
-            other.commit()
-            other.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": ids[2]})
+    def handle(claim: brooq.Claim) -> None:
+        claim.chain(brooq.Job("next"))
+        with harness.engine.begin() as connection:
+            connection.execute(text("UPDATE job SET locked_by = 'other'"))
 
-        ids = settle_together(harness, *(brooq.Job("next", n) for n in range(4)), None, before=interfere)
-        harness.wait_for_state(ids[0], "done")
-        assert [job.payload for job in harness.jobs("next")] == [0, 3]
-        assert harness.scalar("SELECT count(DISTINCT xmin::text) FROM job WHERE topic = 'next' OR state = 'done'") == 1
+    harness.ordinary("t", handle)
+    harness.add(brooq.Job("t"))
+    harness.start()
 
-    assert harness.outcomes("t") == {"done": 4, "lost": 1}
-    assert [job.meta["chained_by"] for job in harness.jobs("next")] == [str(ids[n]) for n in (0, 2, 3)]
+    eventually(lambda: harness.outcomes("t") == {"lost": 1})
+    assert harness.jobs("next") == []
 
 
 def test_rejected_chain_fails_only_its_own_attempt(make_harness: MakeHarness) -> None:
@@ -361,7 +343,7 @@ def test_rejected_chain_fails_only_its_own_attempt(make_harness: MakeHarness) ->
     with harness.engine.begin() as connection:
         connection.execute(text("ALTER TABLE job ADD CONSTRAINT not_bad CHECK (topic <> 'bad')"))
 
-    ids = settle_together(harness, brooq.Job("bad"), brooq.Job("next"), None)
+    ids = start_parents(harness, brooq.Job("bad"), brooq.Job("next"), None)
 
     assert "not_bad" in harness.wait_for_state(ids[0], "dead")["last_error"]
     assert (harness.outcomes("t"), len(harness.jobs("next"))) == ({"dead": 1, "done": 2}, 1)
@@ -372,33 +354,12 @@ def test_blocked_chain_does_not_hold_up_other_jobs(make_harness: MakeHarness) ->
     harness = make_harness(workers=8)
     with harness.engine.connect() as other:
         brooq.enqueue(other, blocked := brooq.Job("blocked"))
-        first, *others = settle_together(harness, blocked, brooq.Job("next"), None)
+        first, *others = start_parents(harness, blocked, brooq.Job("next"), None)
         for job_id in [*others, *harness.add(brooq.Job("t", 2))]:
             harness.wait_for_state(job_id, "done")
         assert job_row(harness.engine, first)["state"] == "processing"
 
     assert (harness.outcomes("t"), len(harness.jobs("blocked"))) == ({"done": 4}, 1)
-
-
-@only_sync
-@pytest.mark.parametrize("committed", [False, True])
-def test_batch_without_a_response_is_written_once(make_harness: MakeHarness, *, committed: bool) -> None:
-    harness = make_harness(workers=8)
-    lost = threading.Event()
-
-    @event.listens_for(harness.sync_engine, "after_cursor_execute")
-    def lose_response(_connection: Any, cursor: Any, sql: str, *_: Any) -> None:
-        if sql.startswith("INSERT INTO job") and not lost.is_set():
-            lost.set()
-            if committed:
-                cursor.connection.execute("DELETE FROM job WHERE topic = 'next'")  # a repeated insert would succeed
-                cursor.connection.commit()
-            raise ConnectionError
-
-    settle_together(harness, brooq.Job("next"), brooq.Job("next"), None)
-
-    assert (harness.outcomes("t"), lost.is_set()) == ({"done": 3}, True)
-    assert len(harness.jobs("next")) == (0 if committed else 2)
 
 
 @pytest.mark.slow
@@ -434,7 +395,7 @@ def test_chain_is_inserted_with_the_settings_of_the_application(
 
 
 @only_sync
-def test_chain_of_a_failed_batch_keeps_the_context_of_its_handler(make_harness: MakeHarness) -> None:
+def test_session_of_a_chain_is_created_in_the_context_of_its_handler(make_harness: MakeHarness) -> None:
     tenant: ContextVar[str] = ContextVar("tenant")
 
     def make_session() -> Session:
@@ -445,11 +406,6 @@ def test_chain_of_a_failed_batch_keeps_the_context_of_its_handler(make_harness: 
         claim.chain(brooq.Job("next"))
 
     harness = make_harness(queue_options={"session_factory": make_session}, **SINGLE_ATTEMPT)
-
-    @event.listens_for(harness.sync_engine, "before_cursor_execute")
-    def fail_batch(_connection: Any, _cursor: Any, sql: str, *_: Any) -> None:
-        if sql.startswith("INSERT INTO job") and threading.current_thread().name == "brooq-dispatcher":
-            raise ConnectionError
 
     assert run_one(harness, handle, transactional=False)["state"] == "done"
     assert len(harness.jobs("next")) == 1

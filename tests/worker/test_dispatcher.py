@@ -126,7 +126,7 @@ def test_shutdown_runs_final_orphan_search() -> None:
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeup, Wakeup(), LimitedTopics())
     executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=10)
     planner = ClaimPlanner(["t"], LimitedTopics(), executor, 1.0)
-    dispatcher = Dispatcher(cast(JobStore, store), {}, planner, tracker, executor, cast(Any, None), wakeup)
+    dispatcher = Dispatcher(cast(JobStore, store), {}, planner, tracker, executor, wakeup)
     with pytest.raises(ConnectionError):
         dispatcher.run_once()
     executor.stop_admitting()
