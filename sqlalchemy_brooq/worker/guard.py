@@ -37,8 +37,6 @@ from sqlalchemy_brooq.worker.eventloop import running_loop
 _ON_BEGIN: Final = "_brooq_on_begin"
 """The attribute of a guarded session that holds its ``after_begin`` callback."""
 _HAS_MARK: Final = select(has_mark())
-_WRITE_TAGS: Final = ("INSERT", "UPDATE", "DELETE", "MERGE", "TRUNCATE", "CREATE", "ALTER", "DROP")
-"""How PostgreSQL's response to a write begins."""
 _MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
 _ENDED_MESSAGE: Final = f"the transaction was ended by SQL or the driver, and its writes may remain; {_MISUSE_MESSAGE}"
 _OTHER_BIND_MESSAGE: Final = (
@@ -255,7 +253,8 @@ class GuardedSession:
 class _ReadOnlyBind:
     """Calls *reject* with a message if a guarded session writes to a second *connection*.
 
-    SQLAlchemy knows in advance which of its own statements write. For SQL text, the database has to tell.
+    SQLAlchemy knows in advance which of its own statements write. SQL text is judged afterwards by its row count,
+    and PostgreSQL is asked before the commit.
     """
 
     def __init__(self, connection: Connection, reject: Callable[[str], None]) -> None:
@@ -266,28 +265,19 @@ class _ReadOnlyBind:
         self._can_ask_server = connection.dialect.name == "postgresql" and not _query(connection, has_written())
         self._driver_connection = connection.connection.driver_connection
         self._in_transaction = self._can_ask_server and not _is_idle(self._driver_connection)
-        self._sqlite_version = self._read_sqlite_version()
         event.listen(connection, "commit", self._before_commit)
         event.listen(connection, "before_cursor_execute", self._before_statement)
         event.listen(connection, "after_cursor_execute", self._after_statement)
 
     def has_written(self) -> bool:
-        """Return whether there were writes that looked like reads, such as a function call."""
-        if self._can_ask_server:
-            return bool(_query(self._connection, has_written()))
-        return self._read_sqlite_version() != self._sqlite_version
+        """Return whether PostgreSQL knows of writes that looked like reads, such as a function call."""
+        return self._can_ask_server and bool(_query(self._connection, has_written()))
 
     def release(self) -> None:
         """Allow writes again, before the connection returns to its pool."""
         event.remove(self._connection, "commit", self._before_commit)
         event.remove(self._connection, "before_cursor_execute", self._before_statement)
         event.remove(self._connection, "after_cursor_execute", self._after_statement)
-
-    def _read_sqlite_version(self) -> object:
-        """Return a value that each write to SQLite changes, or ``None`` for other databases."""
-        if self._connection.dialect.name != "sqlite":
-            return None
-        return self._connection.exec_driver_sql("SELECT total_changes(), * FROM pragma_schema_version").one()
 
     def _before_commit(self, _connection: Any) -> None:
         if self.has_written():
@@ -299,9 +289,8 @@ class _ReadOnlyBind:
 
     def _after_statement(self, _connection: Any, cursor: Any, *_: Any) -> None:
         changed_rows = cursor.description is None and cursor.rowcount > 0
-        tag = getattr(cursor, "statusmessage", None) or ""
         has_ended = self._in_transaction and _is_idle(self._driver_connection)  # the server no longer knows of writes
-        if changed_rows or has_ended or tag.startswith(_WRITE_TAGS):
+        if changed_rows or has_ended:
             self._reject(self.message)
 
 

@@ -166,7 +166,6 @@ WRITES: dict[str, Action] = {
     "Core": lambda session: session.execute(insert(Note).values(n=2)),
     "text": sql("/* comment */ INSERT INTO note (n) VALUES (3)", Note),
     "text, swallowed": swallowing(sql("INSERT INTO note (n) VALUES (6)", Note)),
-    "text with a result": lambda session: sql("INSERT INTO note (n) VALUES (7) RETURNING n", Note)(session).all(),
     "savepoint": swallowing(in_savepoint(lambda session: session.add(Note(n=4)))),
 }
 
@@ -178,7 +177,11 @@ def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make
     with empty_engine.begin() as connection:
         connection.execute(insert(Note).values(n=0))
         connection.execute(text("CREATE FUNCTION write() RETURNS void LANGUAGE sql AS 'INSERT INTO note VALUES (5)'"))
-    writes = WRITES | {"function": sql("SELECT write()", Note)}
+    writes = WRITES | {
+        "function": sql("SELECT write()", Note),
+        "text with a result": sql("INSERT INTO note (n) VALUES (7) RETURNING n", Note),
+        "text with DDL": sql("DROP TABLE note", Note),
+    }
     reads: dict[str, Action] = {
         "read": lambda session: session.get(Note, 0),
         "lock": lambda session: session.execute(select(Note).with_for_update()),
