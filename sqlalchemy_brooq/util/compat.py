@@ -13,7 +13,6 @@ from _queue import SimpleQueue
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
-from uuid import UUID, SafeUUID
 
 from sqlalchemy import Connection, Dialect, Engine, Executable, Pool, PoolProxiedConnection, Table
 from sqlalchemy.exc import DBAPIError
@@ -44,9 +43,6 @@ NativeQueue = SimpleQueue
 
 _await: Final = concurrency.await_ if hasattr(concurrency, "await_") else concurrency.await_only  # renamed in 2.1
 _SQLALCHEMY_LISTENER_MODULES: Final = ("sqlalchemy.engine.create", "sqlalchemy.engine.default", "sqlalchemy.util")
-_UNKNOWN_SAFETY: Final = SafeUUID.unknown
-_set_int: Final = vars(UUID)["int"].__set__
-_set_is_safe: Final = vars(UUID)["is_safe"].__set__
 
 
 def await_(awaitable: Awaitable[_T]) -> _T:
@@ -177,14 +173,6 @@ def resolve_version_location(location: str) -> Path:
     from alembic.util import coerce_resource_to_filename  # workers do not import alembic
 
     return coerce_resource_to_filename(location)
-
-
-def uuid_from_int(bits: int) -> UUID:
-    """Return ``UUID(int=bits)`` without the slow argument checks, as Python 3.14's ``uuid7()`` does."""
-    result = object.__new__(UUID)
-    _set_int(result, bits)
-    _set_is_safe(result, _UNKNOWN_SAFETY)
-    return result
 
 
 def format_stack(thread_id: int) -> str:

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Final
 from uuid import UUID
 
-from sqlalchemy_brooq.util.compat import uuid_from_int
 from sqlalchemy_brooq.util.forks import register_after_fork
 
 MIN_ID: Final = UUID(int=0)
@@ -44,7 +43,7 @@ class UUID7Generator:
                 bits = self._last = timestamp << 80 | _VERSION_AND_VARIANT | random & _RANDOM_MASK
             else:
                 bits = self._last = self._last + 1 + (random >> 48)
-        return uuid_from_int(bits)
+        return UUID(int=bits)
 
     def renew_lock(self) -> None:
         """Replace the lock in a forked child process, since another thread may have held it at the fork."""

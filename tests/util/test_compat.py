@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import ast
 import asyncio
-import pickle
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
-from uuid import uuid4
 
 import pytest
 from alembic.autogenerate.api import AutogenContext
@@ -130,12 +128,6 @@ def test_only_listeners_of_the_application_count() -> None:
     assert not compat.has_application_listener(session, "after_begin")
     event.listen(session, "after_begin", lambda *_: None)
     assert compat.has_application_listener(session, "after_begin")
-
-
-def test_uuid_from_int() -> None:
-    expected = uuid4()
-
-    assert pickle.dumps(compat.uuid_from_int(expected.int)) == pickle.dumps(expected)
 
 
 def test_is_flushing(session: Session) -> None:
