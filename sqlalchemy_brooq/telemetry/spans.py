@@ -15,7 +15,7 @@ from opentelemetry import trace
 from opentelemetry.context import Context, attach
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.outcomes import Outcome, OutcomeLabel
 from sqlalchemy_brooq.states import Event
@@ -106,12 +106,10 @@ class JobSpan:
 
 
 def _extract_links(claim: Claim) -> list[trace.Link]:
-    """Return a link to the span that enqueued the job, if any. Jobs from before brooq0002 have it in ``meta``."""
-    values = {**claim_state(claim).read_meta(), **claim.headers}
+    """Return a link to the span that enqueued the job, if any."""
+    headers = claim.headers
     carrier = {
-        name: value
-        for name in PROPAGATOR.fields
-        if isinstance(value := values.get(name), str) and len(value) <= _MAX_CONTEXT_LENGTH
+        name: value for name in PROPAGATOR.fields if (value := headers.get(name)) and len(value) <= _MAX_CONTEXT_LENGTH
     }
     context = trace.get_current_span(PROPAGATOR.extract(carrier, Context())).get_span_context()
     return [trace.Link(context)] if context.is_valid else []

@@ -46,7 +46,7 @@ BATCH_SIZE: Final = 200
 MAX_STATEMENT_MILLISECONDS: Final = 2_000
 """How long a statement for several jobs may occupy the shared connection. Its time grows with their parents."""
 REPAIR_BATCH_SIZE: Final = 1_000
-"""Blocked jobs per reaper period that are checked for a lost parent."""
+"""Blocked jobs per reaper period that are checked for a deleted parent."""
 MIN_DELAY: Final = 0.005
 MAX_DELAY: Final = 1.0
 """Bounds of the seconds between two probes. The delay grows while nothing happens."""
@@ -86,8 +86,7 @@ class ResolverBatch:
         parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": self._size}
         children = connection.execute(sql.lock_children(), parameters).all()
         ids = [child.id for child in children]
-        unwatched = {UNRESOLVED, *lost}
-        self._unresolved = {child.id for child in children if child.waits_for in unwatched}
+        self._unresolved = {child.id for child in children if child.waits_for == UNRESOLVED}
         if ids and isolate:
             self.rejected.update(isolate_rejected_rows([ids], self._resolve_in_savepoint))
         elif ids:
@@ -215,16 +214,13 @@ class Resolver(Service):
             self._on_success()
 
     def _find_lost_parents(self) -> list[UUID]:
-        """Check the next watched parents, and return those that were deleted by hand or are behind their child.
-
-        A worker of version 0.1.0 watches a parent without moving the child behind it.
-        """
+        """Check the next watched parents, and return those that were deleted by hand."""
         parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
         with self._connection.transaction() as connection:
             parents = connection.execute(sql.watched_parents(), parameters).all()
         self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else MIN_ID
         self._repair_at = time.monotonic() + self._repair_interval
-        return [parent.id for parent in parents if parent.is_lost]
+        return [parent.id for parent in parents if not parent.awaited]
 
     def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
         size = self._batch_size.value

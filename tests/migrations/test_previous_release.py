@@ -1,9 +1,10 @@
-"""A worker and a producer of version 0.1.0 keep running through an upgrade, and beside a worker of this version."""
+"""Version 0.2.0 runs beside this version, and the jobs that version 0.1.0 has left run after an upgrade."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -20,7 +21,7 @@ from tests.support.processes import ROOT
 from tests.support.queues import count_rows
 from tests.support.waiting import eventually
 
-PREVIOUS_RELEASE: Final = "972de40"
+RELEASES: Final = {"0.1.0": "972de40", "0.2.0": "2f4d8126"}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
 import itertools, os, pathlib, time
@@ -32,7 +33,7 @@ import sqlalchemy_brooq as brooq
 
 engine = create_engine(os.environ["DATABASE_URL"])
 queue = brooq.Queue(engine)
-VERSION = "new" if hasattr(brooq, "send") else "old"
+VERSION = os.environ["LIBRARY_VERSION"]
 
 
 def record(claim, session):
@@ -64,69 +65,115 @@ if __name__ == "__main__":
 """
 
 
-@pytest.fixture
-def previous_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the package as of `PREVIOUS_RELEASE`."""
-    directory = tmp_path_factory.mktemp("previous")
+def extract_release(version: str, directory: Path) -> None:
     archive = directory / "package.zip"
-    command = ["git", "archive", "--output", str(archive), PREVIOUS_RELEASE, "sqlalchemy_brooq"]
+    command = ["git", "archive", "--output", str(archive), RELEASES[version], "sqlalchemy_brooq"]
     try:
         subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("needs a clone with the full history")
     with ZipFile(archive) as files:
         files.extractall(directory)
-    return directory
+
+
+class Deployment:
+    """A project on the *old* release of the library. Its processes use that release, or this one as ``new``."""
+
+    def __init__(self, project: Project, engine: Engine, old: Path, processes: ExitStack) -> None:
+        self._project = project
+        self._engine = engine
+        self._libraries = {"old": old, "new": ROOT}
+        self._processes = processes
+        self._workers: list[RunningWorker] = []
+        project.init()
+        project.library = old
+        project.brooq_worker("init")
+        project.alembic("upgrade head")
+        run_sql(
+            engine, "CREATE TABLE effect (job_id uuid, topic text, version text); CREATE TABLE round (version text)"
+        )
+        self._producer = self._start("producer", "old", sys.executable, "app.py")
+
+    def start_worker(self, version: str) -> RunningWorker:
+        self._workers.append(self._start(f"worker-{len(self._workers)}", version, *COMMAND, "run", "app:queue"))
+        return self._workers[-1]
+
+    def upgrade_schema(self) -> None:
+        self._project.library = ROOT
+        self._project.brooq_worker("init")
+        self._project.alembic("upgrade head")
+        with self._engine.connect() as connection:
+            assert schema_state(connection).revision == NEWEST
+
+    def wait_for_every_topic(self, version: str) -> None:
+        effects = [f"effect WHERE (topic, version) = ('{topic}', '{version}')" for topic in TOPICS]
+        before = {rows: count_rows(self._engine, rows) for rows in effects}
+        eventually(lambda: all(count_rows(self._engine, rows) > count for rows, count in before.items()))
+
+    def stop_producer(self) -> None:
+        (self._project.directory / "producer/stop").touch()
+        assert self._producer.process.wait() == 0, self._producer.err
+
+    def check_each_job_ran_once(self, *running: RunningWorker) -> None:
+        """Wait until all jobs are done, stop the *running* workers, and compare the jobs with their effects."""
+        engine = self._engine
+        eventually(lambda: not count_rows(engine, "job WHERE state <> 'done'"))
+        assert {worker.end() for worker in running} == {0}
+        expected = count_rows(engine, "round") * len(TOPICS)
+        assert count_rows(engine, "job") == count_rows(engine, "effect") == expected
+        assert count_rows(engine, "job WHERE id IN (SELECT job_id FROM effect)") == expected
+        assert [line for worker in self._workers for line in worker.err.splitlines() if " ERROR " in line] == []
+
+    def _start(self, name: str, version: str, *command: str) -> RunningWorker:
+        directory = self._project.directory / name
+        directory.mkdir()
+        (directory / "app.py").write_text(APPLICATION)
+        variables = {
+            "DATABASE_URL": render_url(self._project.database),
+            "PYTHONPATH": str(self._libraries[version]),
+            "LIBRARY_VERSION": version,
+        }
+        return self._processes.enter_context(RunningWorker(cwd=directory, command=command, stdout=None, **variables))
+
+
+@pytest.fixture
+def deployment(
+    request: pytest.FixtureRequest, project: Project, empty_engine: Engine, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Deployment]:
+    old = tmp_path_factory.mktemp("previous")
+    extract_release(request.param, old)
+    with ExitStack() as processes:
+        yield Deployment(project, empty_engine, old, processes)
 
 
 @pytest.mark.slow
-def test_no_job_is_lost_in_a_rolling_upgrade(project: Project, empty_engine: Engine, previous_release: Path) -> None:
-    engine = empty_engine
-    project.init()
-    project.library = previous_release
-    project.brooq_worker("init")
-    project.alembic("upgrade head")
-    run_sql(engine, "CREATE TABLE effect (job_id uuid, topic text, version text); CREATE TABLE round (version text)")
-    processes = ExitStack()
+@pytest.mark.parametrize("deployment", ["0.2.0"], indirect=True)
+def test_no_job_is_lost_in_a_rolling_upgrade(deployment: Deployment) -> None:
+    old = deployment.start_worker("old")
+    deployment.wait_for_every_topic("old")
+    deployment.upgrade_schema()
 
-    def start(name: str, library: Path, *command: str) -> RunningWorker:
-        directory = project.directory / name
-        directory.mkdir()
-        (directory / "app.py").write_text(APPLICATION)
-        variables = {"DATABASE_URL": render_url(project.database), "PYTHONPATH": str(library)}
-        return processes.enter_context(RunningWorker(cwd=directory, command=command, stdout=None, **variables))
+    new = deployment.start_worker("new")
+    deployment.wait_for_every_topic("new")
+    deployment.wait_for_every_topic("old")
+    assert old.end() == 0
+    restarted = deployment.start_worker("old")
+    restarted.announcement()
+    deployment.wait_for_every_topic("old")
 
-    def wait_for_every_topic(version: str) -> None:
-        effects = [f"effect WHERE (topic, version) = ('{topic}', '{version}')" for topic in TOPICS]
-        before = {rows: count_rows(engine, rows) for rows in effects}
-        eventually(lambda: all(count_rows(engine, rows) > count for rows, count in before.items()))
+    deployment.stop_producer()
+    deployment.check_each_job_ran_once(new, restarted)
 
-    with processes:
-        producer = start("producer", previous_release, sys.executable, "app.py")
-        workers = [start("old", previous_release, *COMMAND, "run", "app:queue")]
-        wait_for_every_topic("old")
 
-        project.library = ROOT
-        assert "added a revision" in project.brooq_worker("init")
-        project.alembic("upgrade head")
-        with engine.connect() as connection:
-            assert schema_state(connection).revision == NEWEST
-        wait_for_every_topic("old")
+@pytest.mark.slow
+@pytest.mark.parametrize("deployment", ["0.1.0"], indirect=True)
+def test_waiting_jobs_run_after_an_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
+    old = deployment.start_worker("old")
+    deployment.wait_for_every_topic("old")
+    deployment.upgrade_schema()
+    deployment.wait_for_every_topic("old")
+    assert old.end() == 0
+    eventually(lambda: count_rows(empty_engine, "job WHERE waits_for IS NOT NULL") >= 3)
+    deployment.stop_producer()
 
-        workers.append(start("new", ROOT, *COMMAND, "run", "app:queue"))
-        wait_for_every_topic("new")
-        wait_for_every_topic("old")
-        assert workers[0].end() == 0
-        workers.append(start("restarted", previous_release, *COMMAND, "run", "app:queue"))
-        workers[-1].announcement()
-        wait_for_every_topic("old")
-
-        (project.directory / "producer/stop").touch()
-        assert producer.process.wait() == 0, producer.err
-        eventually(lambda: not count_rows(engine, "job WHERE state <> 'done'"))
-        assert [worker.end() for worker in workers[1:]] == [0, 0]
-
-    expected = count_rows(engine, "round WHERE version = 'old'") * len(TOPICS)
-    assert count_rows(engine, "job") == count_rows(engine, "effect") == expected
-    assert count_rows(engine, "job WHERE id IN (SELECT job_id FROM effect)") == expected
-    assert [line for worker in workers for line in worker.err.splitlines() if " ERROR " in line] == []
+    deployment.check_each_job_ran_once(deployment.start_worker("new"))

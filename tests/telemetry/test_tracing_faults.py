@@ -39,13 +39,13 @@ INVALID_META = [
     "[]",
     "null",
     "{}",
-    '{"traceparent": 1}',
-    '{"traceparent": null}',
-    '{"traceparent": ["00"]}',
-    '{"traceparent": "00-zz-zz-01"}',
-    f'{{"traceparent": "00-{"0" * 32}-{SPAN}-01"}}',
-    json.dumps({"traceparent": "0" * 100_000, "tracestate": "=" * 10_000}),
-    f'{{"traceparent": {"9" * 5_000}}}',
+    '{"headers": {"traceparent": 1}}',
+    '{"headers": {"traceparent": null}}',
+    '{"headers": {"traceparent": ["00"]}}',
+    '{"headers": {"traceparent": "00-zz-zz-01"}}',
+    json.dumps({"headers": {"traceparent": f"00-{'0' * 32}-{SPAN}-01"}}),
+    json.dumps({"headers": {"traceparent": "0" * 100_000, "tracestate": "=" * 10_000}}),
+    '{"headers": {"traceparent": ' + "9" * 5_000 + "}}",
     "[" * 6_000 + "]" * 6_000,
 ]
 
@@ -74,7 +74,7 @@ def test_plain_sql_can_set_traceparent(
 ) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
-    insert(engine, "t", json.dumps({"traceparent": TRACEPARENT, "tracestate": "!"}))
+    insert(engine, "t", json.dumps({"headers": {"traceparent": TRACEPARENT, "tracestate": "!"}}))
     queue.start()
     eventually(all_settled(engine))
     queue.close()

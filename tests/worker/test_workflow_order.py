@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
+from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.worker.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.graphs import chain, edges, end, resolve, statuses
@@ -217,12 +218,13 @@ def test_workflow_does_not_change_the_order_of_another_topic(session: Session, d
     assert drain() == ["first", "second"]
 
 
-def test_child_that_an_older_worker_left_ahead_of_its_parent_is_moved(engine: Engine, drain: Drain) -> None:
+def test_child_ahead_of_its_parent_is_moved_when_it_is_examined_again(engine: Engine, drain: Drain) -> None:
+    """Version 0.1.0 could leave such rows, and the upgrade guide resets their ``waits_for``."""
     (child,) = add_jobs(engine, keyed("child", keyed("parent")))
     resolve(engine)
     run_sql(engine, f"UPDATE job SET created_at = '2000-01-01' WHERE id = '{child}'")
 
-    resolve(engine)
+    run_sql(engine, f"UPDATE job SET waits_for = '{UNRESOLVED}' WHERE waits_for IS NOT NULL AND state = 'pending'")
 
     assert drain() == ["parent", "child"]
 

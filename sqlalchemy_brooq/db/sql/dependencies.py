@@ -185,14 +185,8 @@ def ended_parents() -> Executable:
 
 @cache
 def watched_parents() -> Executable:
-    """Select (id, is_lost) of the parents above ``after_parent`` that the next ``batch`` blocked jobs watch.
-
-    A parent is lost if it cannot appear in `ended_parents`: it is not flagged, or is behind the job in FIFO order.
-    """
-    parent = JOB.alias("parent")
-    is_ahead = tuple_(parent.c.created_at, parent.c.id) < tuple_(JOB.c.created_at, JOB.c.id)
-    will_appear = select(and_(parent.c.awaited, is_ahead)).where(parent.c.id == JOB.c.waits_for).scalar_subquery()
-    watched = select(JOB.c.waits_for.label("id"), will_appear.is_not(true()).label("is_lost"))
+    """Select (id, awaited) of the parents above ``after_parent`` that the next ``batch`` blocked jobs watch."""
+    watched = select(JOB.c.waits_for.label("id"), job_column("awaited", JOB.c.waits_for).label("awaited"))
     return watched.where(blocked(), JOB.c.waits_for > _AFTER_PARENT).order_by(JOB.c.waits_for).limit(_BATCH)
 
 
