@@ -13,8 +13,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextvars import Context, copy_context
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
@@ -26,7 +25,6 @@ from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
 from sqlalchemy_brooq.outcomes import RELEASED, Outcome
 from sqlalchemy_brooq.payload import ReturnType
-from sqlalchemy_brooq.producer.insert import InsertParams
 from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
@@ -35,7 +33,7 @@ from sqlalchemy_brooq.worker.events import EventReporter
 from sqlalchemy_brooq.worker.limits import LimitedTopics
 from sqlalchemy_brooq.worker.middleware import Middleware
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
-from sqlalchemy_brooq.worker.wakeup import DispatcherWakeups, Wakeup
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 _MAX_BATCH_CHARS: Final = 2**23
 """Total length of the results at which a batch of outcomes is full."""
@@ -98,8 +96,6 @@ class Attempt:
     connecting: bool = False
     """Whether a transactional handler still waits for its connection, or never got it and was not called."""
     outcome: Outcome | None = None
-    chained: Sequence[InsertParams] = ()
-    """The jobs that the dispatcher inserts together with the outcome."""
     rejections: int = 0
     """How many times the database has rejected the outcome."""
     unconfirmed: dict[JobState, Outcome] | None = None
@@ -109,7 +105,6 @@ class Attempt:
     transaction_failed: bool = False
     """Whether the worker's part of the attempt's transaction raised. ``retry_on`` does not apply to that."""
     _concluded: bool = False
-    _chain_context: Context | None = None
     # Where an interruption is delivered. Without either, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
     _thread: _InterruptibleThread | None = None
@@ -248,15 +243,6 @@ class Attempt:
             thread.accepts_exceptions = True
             self.claim.check()
 
-    def attach_chain(self, jobs: Sequence[InsertParams]) -> None:
-        """Have the dispatcher insert *jobs* together with the outcome. Call this in the handler's context."""
-        self.chained, self._chain_context = jobs, copy_context()
-
-    def detach_chain(self) -> Context:
-        """Undo `attach_chain`, and return the context in which the jobs were chained."""
-        context, self._chain_context, self.chained = self._chain_context, None, ()
-        return context or Context()
-
     def mark_unconfirmed(self, outcome: Outcome) -> None:
         """Remember that *outcome* was sent to the database and may have been written."""
         self.unconfirmed = {**(self.unconfirmed or {}), outcome.state: outcome}
@@ -332,7 +318,7 @@ class AttemptTracker:
     Args:
         worker: The worker's name, as stored in ``locked_by``.
         reporter: Is notified when an attempt finishes.
-        dispatchers: Are woken when an outcome is ready to be written.
+        dispatcher: Is woken when an outcome is ready to be written.
         resolver: Is woken when the outcome of an awaited job was committed.
         limited: The topics with limits. When an attempt of one finishes, it is worth another claim.
     """
@@ -341,13 +327,13 @@ class AttemptTracker:
         self,
         worker: str,
         reporter: EventReporter,
-        dispatchers: DispatcherWakeups,
+        dispatcher: Wakeup,
         resolver: Wakeup,
         limited: LimitedTopics,
     ) -> None:
         self.worker = worker
         self.reporter = reporter
-        self.outcomes = OutcomeBuffer(dispatchers)
+        self.outcomes = OutcomeBuffer(dispatcher)
         self.logins = LoginHistory()
         """Those of the attempts' transactions, which use the application's pool."""
         self._resolver = resolver
@@ -416,11 +402,10 @@ class AttemptTracker:
 
 
 class OutcomeBuffer:
-    """A queue of attempts whose outcomes are waiting to be written."""
+    """A queue of attempts whose outcomes are waiting to be written. Only the dispatcher takes them out."""
 
-    def __init__(self, dispatchers: DispatcherWakeups) -> None:
-        self._dispatchers = dispatchers
-        self._lock = threading.Lock()
+    def __init__(self, dispatcher: Wakeup) -> None:
+        self._dispatcher = dispatcher
         self._ready: deque[Attempt] = deque()
         self._delayed: list[tuple[float, Attempt]] = []
 
@@ -428,40 +413,37 @@ class OutcomeBuffer:
         return len(self._ready)
 
     def put(self, attempt: Attempt) -> None:
-        """Add an attempt and wake a dispatcher."""
+        """Add an attempt and wake the dispatcher."""
         self._ready.append(attempt)
         self.wake_dispatcher()
 
     def wake_dispatcher(self) -> None:
-        """Wake a dispatcher, unless an active one can do the work."""
-        self._dispatchers.wake(len(self._ready))
+        """Start the dispatcher's next iteration now, or right after the current one."""
+        self._dispatcher.set()
 
     def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
         """Retry writing the outcomes of *attempts* after *delay* seconds."""
         due_at = time.monotonic() + delay
-        with self._lock:
-            self._delayed.extend((due_at, attempt) for attempt in attempts)
+        self._delayed.extend((due_at, attempt) for attempt in attempts)
 
     def take(self, now: float) -> list[Attempt]:
         """Remove and return the next batch."""
-        with self._lock:
-            if self._delayed:
-                self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
-                self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
-            batch: list[Attempt] = []
-            size = 0
-            while self._ready and len(batch) < MAX_BATCH_SIZE and size < _MAX_BATCH_CHARS:
-                attempt = self._ready.popleft()
-                batch.append(attempt)
-                size += len(outcome_of(attempt).result or "")
-            return batch
+        if self._delayed:
+            self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
+            self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
+        batch: list[Attempt] = []
+        size = 0
+        while self._ready and len(batch) < MAX_BATCH_SIZE and size < _MAX_BATCH_CHARS:
+            attempt = self._ready.popleft()
+            batch.append(attempt)
+            size += len(outcome_of(attempt).result or "")
+        return batch
 
     def next_delay(self, now: float) -> float | None:
         """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""
         if self._ready:
             return 0.0
-        with self._lock:
-            return max(0.0, min(due_at for due_at, _ in self._delayed) - now) if self._delayed else None
+        return max(0.0, min(due_at for due_at, _ in self._delayed) - now) if self._delayed else None
 
 
 def outcome_of(attempt: Attempt) -> Outcome:
