@@ -25,8 +25,8 @@ from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql import retention
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.states import TERMINAL
-from sqlalchemy_brooq.worker.keyrotation import KeyRotation
-from sqlalchemy_brooq.worker.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import request_parameters
 
 WORKER: Final = "host:1:00000000"

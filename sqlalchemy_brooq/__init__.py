@@ -42,6 +42,7 @@ from sqlalchemy_brooq.errors import (
 )
 from sqlalchemy_brooq.migrations.autogenerate import include_object
 from sqlalchemy_brooq.models import Job, metadata, on_enqueue, set_schema
+from sqlalchemy_brooq.models.topics import HasTopic
 from sqlalchemy_brooq.producer.api import (
     acancel,
     aenqueue,
@@ -66,7 +67,6 @@ from sqlalchemy_brooq.states import Enqueued, JobState, Lease, Parent
 from sqlalchemy_brooq.tasks import JobFactory, JobKeywords, Task, TaskKeywords, TransactionalTask
 from sqlalchemy_brooq.telemetry.logs import JobLogFilter
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.topics import HasTopic
 from sqlalchemy_brooq.util.version import __version__ as __version__
 from sqlalchemy_brooq.worker.service import ServiceHealth
 from sqlalchemy_brooq.worker.worker import Health, StopReport

@@ -1,6 +1,6 @@
 """The `Claim` that a handler receives: its job's data, interruptions, and follow-up work.
 
-Jobs are claimed by `worker.dispatcher`, with the statements in `db.sql.claim`.
+Jobs are claimed by `worker.services.dispatcher`, with the statements in `db.sql.claim`.
 """
 
 from __future__ import annotations

@@ -32,12 +32,14 @@ from sqlalchemy_brooq.config import (
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.group import QueueGroup, describe_health
-from sqlalchemy_brooq.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator
-from sqlalchemy_brooq.lifecycle import QueueState
-from sqlalchemy_brooq.lifespans import validate_lifespan
 from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.models.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.runtime.group import QueueGroup, describe_health
+from sqlalchemy_brooq.runtime.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator
+from sqlalchemy_brooq.runtime.lifecycle import QueueState
+from sqlalchemy_brooq.runtime.lifespans import validate_lifespan
+from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.tasks import (
@@ -53,7 +55,6 @@ from sqlalchemy_brooq.tasks import (
 )
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthApp
-from sqlalchemy_brooq.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.util import describe_topics
 from sqlalchemy_brooq.util.compat import greenlet_spawn
 from sqlalchemy_brooq.util.durations import DurationLike
@@ -62,9 +63,8 @@ from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.util.signatures import (
     qualified_name,
 )
-from sqlalchemy_brooq.worker.autostop import RunOptions
-from sqlalchemy_brooq.worker.eventloop import run_in_thread, running_loop
-from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.worker.execution.eventloop import run_in_thread, running_loop
+from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from sqlalchemy_brooq.worker.worker import Health, StopReport
 
 if TYPE_CHECKING:

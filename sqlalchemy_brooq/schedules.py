@@ -24,9 +24,9 @@ from sqlalchemy_brooq import models
 from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS, Missed, Overlap, find_ignored_timing
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Base, MergedIfChanged
+from sqlalchemy_brooq.models.topics import TopicLike
 from sqlalchemy_brooq.payload import EMPTY, encode_payload
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
-from sqlalchemy_brooq.topics import TopicLike
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike
 

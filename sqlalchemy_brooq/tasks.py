@@ -26,10 +26,10 @@ from sqlalchemy_brooq.errors import (
     RegistrationError,
     mark_misuse,
 )
-from sqlalchemy_brooq.handlers import check_callable, check_session_type
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
+from sqlalchemy_brooq.models.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.payload import ArgumentCodec, has_masked_secret
-from sqlalchemy_brooq.topics import HasTopic, TopicLike
+from sqlalchemy_brooq.runtime.handlers import check_callable, check_session_type
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
 from sqlalchemy_brooq.util.signatures import (

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.outcomes import SUCCESS, Outcome, OutcomeLabel
+from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome, OutcomeLabel
 from sqlalchemy_brooq.states import (
     CHANNEL,
     CLAIMABLE,

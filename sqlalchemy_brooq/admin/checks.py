@@ -44,7 +44,7 @@ from sqlalchemy_brooq.db.sql.claim import settle_and_claim
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
-from sqlalchemy_brooq.overrides import describe_limits
+from sqlalchemy_brooq.models.overrides import describe_limits
 from sqlalchemy_brooq.util import pluralize, short_repr
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log

@@ -21,7 +21,6 @@ from sqlalchemy import Executable
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, to_override
 from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, format_iso, indent_json
-from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.config import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
@@ -32,7 +31,8 @@ from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS, SLEEP_PATTERN
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.errors import JobNotFound
-from sqlalchemy_brooq.overrides import apply_override
+from sqlalchemy_brooq.models.attribution import Attribution
+from sqlalchemy_brooq.models.overrides import apply_override
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, TERMINAL, JobState
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units

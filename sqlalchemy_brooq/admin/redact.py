@@ -11,9 +11,9 @@ from secrets import token_hex
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
-from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.models import OPTION_COLUMNS
+from sqlalchemy_brooq.models.attribution import Attribution
 
 _View = TypeVar("_View", bound=Any)
 

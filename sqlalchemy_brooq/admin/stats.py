@@ -18,7 +18,6 @@ from typing import Any, Final, TypeAlias
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, find_overrides, to_override
 from sqlalchemy_brooq.admin.redact import HIDDEN, NOT_IN_JSON, Redactor
-from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
@@ -28,7 +27,8 @@ from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
-from sqlalchemy_brooq.overrides import apply_override
+from sqlalchemy_brooq.models.attribution import Attribution
+from sqlalchemy_brooq.models.overrides import apply_override
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import format_duration
 

@@ -23,7 +23,6 @@ from sqlalchemy_brooq.admin.details import FailedAttempt, JobDetails, Progress, 
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, find_by_id, iter_jobs
 from sqlalchemy_brooq.admin.redact import Redactor, to_json
 from sqlalchemy_brooq.admin.stats import LiveWorker, TopicStats, known_topics, live_workers, topic_stats
-from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.options import (
@@ -41,6 +40,7 @@ from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Waiting
 from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
+from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.producer.api import enqueue
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr, suggest

@@ -25,7 +25,6 @@ from sqlalchemy import URL, Dialect, Engine, create_engine, event
 from sqlalchemy.exc import NoSuchModuleError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from sqlalchemy_brooq.attribution import Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
@@ -34,6 +33,7 @@ from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
+from sqlalchemy_brooq.models.attribution import Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.durations import parse_duration

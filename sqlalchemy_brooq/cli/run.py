@@ -44,14 +44,14 @@ from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
 from sqlalchemy_brooq.config import NEVER, SETTINGS, Config, find_origins
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
+from sqlalchemy_brooq.runtime.group import QueueGroup
+from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
-from sqlalchemy_brooq.worker.autostop import ExitTimer, RunOptions
-from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
 

@@ -23,7 +23,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.attribution import Attribution, validate_attribution
 from sqlalchemy_brooq.db.connection import READ_COMMITTED, check_out
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
@@ -41,7 +40,9 @@ from sqlalchemy_brooq.models import (
     validate_name,
     validate_topic,
 )
-from sqlalchemy_brooq.overrides import validate_override
+from sqlalchemy_brooq.models.attribution import Attribution, validate_attribution
+from sqlalchemy_brooq.models.overrides import validate_override
+from sqlalchemy_brooq.models.topics import TopicLike
 from sqlalchemy_brooq.payload import encode_payload
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
@@ -49,7 +50,6 @@ from sqlalchemy_brooq.producer.orm import after_commit, extensions
 from sqlalchemy_brooq.producer.orm import session as orm
 from sqlalchemy_brooq.producer.replays import find_latest_copy, replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
-from sqlalchemy_brooq.topics import TopicLike
 from sqlalchemy_brooq.util.compat import has_application_listener
 from sqlalchemy_brooq.util.durations import DurationLike, parse_timeout
 

@@ -12,13 +12,13 @@ from uuid import UUID
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.schema import raise_if_outdated
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import replays as replays_sql
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, mark_misuse
 from sqlalchemy_brooq.models import read_predecessors, require_postgresql
+from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.producer.graph import parents_first
 from sqlalchemy_brooq.producer.insert import CONFLICT_HINT, MAX_TRIES
 from sqlalchemy_brooq.producer.notify import JobChanges

@@ -14,12 +14,12 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.db.sql.testing import NOT_OLDER
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
 from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.models.topics import TopicLike, topic_of
 from sqlalchemy_brooq.payload import copy_payload
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.tasks import JobFactory, parameters_of
 from sqlalchemy_brooq.testing.connection import find_older_jobs
-from sqlalchemy_brooq.topics import TopicLike, topic_of
 from sqlalchemy_brooq.util import pluralize
 
 _MAX_LISTED: Final = 20

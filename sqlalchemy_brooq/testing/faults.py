@@ -10,11 +10,11 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import AttemptTimeout, Interruption, Shutdown
+from sqlalchemy_brooq.models.topics import TopicLike, topic_of
 from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
-from sqlalchemy_brooq.topics import TopicLike, topic_of
-from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.executor import SHUTDOWN_MESSAGE
-from sqlalchemy_brooq.worker.leases import time_out
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.executor import SHUTDOWN_MESSAGE
+from sqlalchemy_brooq.worker.services.leases import time_out
 
 _active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 

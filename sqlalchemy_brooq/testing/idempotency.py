@@ -31,9 +31,9 @@ from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
 from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
-from sqlalchemy_brooq.worker import steps
-from sqlalchemy_brooq.worker.attempt import Attempt
-from sqlalchemy_brooq.worker.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
+from sqlalchemy_brooq.worker.execution import steps
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 # A crash before one of these statements would be no different from a crash before the next one.

@@ -21,22 +21,22 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
-from sqlalchemy_brooq.lifespans import Lifespans
 from sqlalchemy_brooq.models import Job, parse_job_id
+from sqlalchemy_brooq.models.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.producer.orm.session import get_connection
 from sqlalchemy_brooq.queue import Queue, queue_state
+from sqlalchemy_brooq.runtime.lifespans import Lifespans
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
 from sqlalchemy_brooq.testing.schedules import fire_due, fire_skipped
 from sqlalchemy_brooq.testing.worker import AttemptHook, AttemptRecord, InlineWorker
-from sqlalchemy_brooq.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.util.compat import await_, in_greenlet
 from sqlalchemy_brooq.util.durations import DurationLike, parse_duration
 from sqlalchemy_brooq.util.platforms import new_event_loop
-from sqlalchemy_brooq.worker.eventloop import HandlerLoop, running_loop
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, running_loop
 
 _DEFAULT_LIMIT: Final = 1_000
 _LOOP_STEP: Final = 0.001

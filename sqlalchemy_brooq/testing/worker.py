@@ -32,25 +32,25 @@ from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
-from sqlalchemy_brooq.outcomes import Outcome, OutcomeLabel
+from sqlalchemy_brooq.models.outcomes import Outcome, OutcomeLabel
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.states import CLAIMABLE, JobState
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import greenlet_spawn, json_deserializer, json_serializer
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.executor import Executor, StartTask
-from sqlalchemy_brooq.worker.hooks import HookEnqueuer
-from sqlalchemy_brooq.worker.leases import Reaper
-from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics, Overrides, override_options
-from sqlalchemy_brooq.worker.messages import MessageResolver
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.resolver import ResolverBatch
-from sqlalchemy_brooq.worker.roundrobin import ClaimRequest, RoundRobin, limited_request
-from sqlalchemy_brooq.worker.runner import Runner
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics, Overrides, override_options
+from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.roundrobin import ClaimRequest, RoundRobin, limited_request
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.executor import Executor, StartTask
+from sqlalchemy_brooq.worker.execution.runner import Runner
+from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
+from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
+from sqlalchemy_brooq.worker.services.leases import Reaper
+from sqlalchemy_brooq.worker.services.messages import MessageResolver
+from sqlalchemy_brooq.worker.services.resolver import ResolverBatch
 from sqlalchemy_brooq.worker.store import CLAIM, SEARCH, DispatchResult, JobStore, Settlement
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 

@@ -25,11 +25,11 @@ from sqlalchemy_brooq.admin.details import JobDetails, Relative, find_blocker, g
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
-from sqlalchemy_brooq.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
-from sqlalchemy_brooq.overrides import describe_limits, split_override
+from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
+from sqlalchemy_brooq.models.overrides import describe_limits, split_override
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, Enqueued, JobState
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch

@@ -17,10 +17,10 @@ from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
 from sqlalchemy_brooq.admin.topics import TopicHolds
-from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH
 from sqlalchemy_brooq.config import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
+from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
 

@@ -20,10 +20,10 @@ from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, MatchCounts, QueryTimeout
 from sqlalchemy_brooq.admin.topics import TopicStatus
-from sqlalchemy_brooq.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import validate_topic
+from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write

@@ -32,13 +32,13 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.batches import requeue_for_next_batch
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_lock_timeout
-from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
+from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.limits import LimitedTopic, Overrides
-from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, Cursor, to_cursor
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, Overrides
+from sqlalchemy_brooq.worker.claiming.roundrobin import Backlog, ClaimRequest, Cursor, to_cursor
 
 MAX_BATCH_SIZE: Final = 500
 """The maximum number of outcomes, and of claims, in one statement."""

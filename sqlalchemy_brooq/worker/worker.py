@@ -17,30 +17,21 @@ from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql.burst import jobs_left
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, Shutdown
-from sqlalchemy_brooq.outcomes import RELEASED
+from sqlalchemy_brooq.models.outcomes import RELEASED
 from sqlalchemy_brooq.schedules import Declaration
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util import describe_topics, forks, pluralize
 from sqlalchemy_brooq.util.compat import json_deserializer, json_serializer
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler
-from sqlalchemy_brooq.worker.autostop import AutoStop, RunOptions
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
-from sqlalchemy_brooq.worker.limits import LimitedTopic, LimitedTopics
-from sqlalchemy_brooq.worker.listener import Listener
-from sqlalchemy_brooq.worker.loopmonitor import LoopMonitor
-from sqlalchemy_brooq.worker.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.prefetch import create_prefetch
-from sqlalchemy_brooq.worker.presence import Presence
-from sqlalchemy_brooq.worker.resolver import Resolver
-from sqlalchemy_brooq.worker.runner import Runner
-from sqlalchemy_brooq.worker.scheduler import Scheduler
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics
+from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.prefetch import create_prefetch
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.runner import Runner
 from sqlalchemy_brooq.worker.service import (
     SHARED,
     AppContext,
@@ -49,7 +40,16 @@ from sqlalchemy_brooq.worker.service import (
     ServiceHealth,
     WorkerConnections,
 )
-from sqlalchemy_brooq.worker.slotmonitor import SlotMonitor
+from sqlalchemy_brooq.worker.services.autostop import AutoStop, RunOptions
+from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
+from sqlalchemy_brooq.worker.services.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
+from sqlalchemy_brooq.worker.services.listener import Listener
+from sqlalchemy_brooq.worker.services.loopmonitor import LoopMonitor
+from sqlalchemy_brooq.worker.services.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
+from sqlalchemy_brooq.worker.services.presence import Presence
+from sqlalchemy_brooq.worker.services.resolver import Resolver
+from sqlalchemy_brooq.worker.services.scheduler import Scheduler
+from sqlalchemy_brooq.worker.services.slotmonitor import SlotMonitor
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 

@@ -23,10 +23,10 @@ from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.errors import LifecycleError
-from sqlalchemy_brooq.group import QueueGroup
 from sqlalchemy_brooq.queue import queue_state
-from sqlalchemy_brooq.worker.autostop import RunOptions
-from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.runtime.group import QueueGroup
+from sqlalchemy_brooq.runtime.signals import StopSignals
+from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from tests.chaos.workload import POOLS, EngineKind, build_queue
 from tests.support.host import host_process
 

@@ -12,7 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.prefetch import MAX_WAIT
+from sqlalchemy_brooq.worker.claiming.prefetch import MAX_WAIT
 from tests.chaos.graphs import HOOK_TOPIC
 from tests.chaos.lifespans import BULK_POOL
 

@@ -16,8 +16,8 @@ from sqlalchemy import Engine, NullPool, create_engine, text
 from sqlalchemy.exc import IntegrityError
 
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.group import HEALTH_CHECK_INTERVAL
 from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.runtime.group import HEALTH_CHECK_INTERVAL
 from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from tests.cli.test_dev import printed_engine
 from tests.support.commands import UNREACHABLE_URL, RunningWorker, brooq_worker, http_get, invoke, render_url

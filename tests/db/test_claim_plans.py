@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, Executable, text
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
-from sqlalchemy_brooq.worker.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore, claim_parameters, request_parameters
 from tests.support.plans import PLAN_CACHE_MODES, Plan, explain
 

@@ -12,7 +12,7 @@ from sqlalchemy import Engine, NullPool, create_engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql import dependencies as sql
-from sqlalchemy_brooq.worker.maintenance import Retention
+from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.graphs import open_resolver
 from tests.support.plans import PLAN_CACHE_MODES, explain

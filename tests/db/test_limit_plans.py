@@ -12,7 +12,7 @@ from sqlalchemy import Engine, Executable, text
 
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
-from sqlalchemy_brooq.worker.keyrotation import KeyRotation
+from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
 from tests.support.plans import PLAN_CACHE_MODES, explain, pages
 from tests.support.rows import hold_keys, insert_jobs
 

@@ -21,9 +21,9 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql.catalog import is_blocking_lock_holder
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import JOB, Job
-from sqlalchemy_brooq.outcomes import SUCCESS, Outcome
+from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.roundrobin import START, RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import START, RoundRobin
 from sqlalchemy_brooq.worker.store import (
     ClaimStatus,
     JobStore,

@@ -11,7 +11,7 @@ from uuid import UUID
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState
-from sqlalchemy_brooq.worker.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
 
 Key = tuple[UUID, datetime]
 """Identifies an attempt. The job ID is not enough, because a process can hold two attempts of one job."""

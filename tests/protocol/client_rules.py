@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, JobState
-from sqlalchemy_brooq.worker.dispatcher import ORPHAN_SEARCH_WINDOW
+from sqlalchemy_brooq.worker.services.dispatcher import ORPHAN_SEARCH_WINDOW
 from tests.protocol.changes import ChangeKind, Row
 from tests.protocol.clients import CANCELED, Blocker, EntryPoint, Operation, Spec, cancel_job, enqueue_jobs, lock_rows
 from tests.protocol.invariants import Invariants

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.sql.leases import reap
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import Event
 from tests.protocol.changes import Row
 from tests.protocol.harness import OpenTransaction

@@ -21,9 +21,12 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql import limits as limits_sql
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker import dispatcher, keyrotation, leases, limits, planner, search, steps, worker
+from sqlalchemy_brooq.worker import worker
+from sqlalchemy_brooq.worker.claiming import keyrotation, limits, planner, search
+from sqlalchemy_brooq.worker.execution import steps
+from sqlalchemy_brooq.worker.services import dispatcher, leases
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
 from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWorker

@@ -12,9 +12,9 @@ from uuid import UUID
 from hypothesis.stateful import RuleBasedStateMachine, invariant
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, Event, JobState
-from sqlalchemy_brooq.worker.dispatcher import ORPHAN_SEARCH_WINDOW
+from sqlalchemy_brooq.worker.services.dispatcher import ORPHAN_SEARCH_WINDOW
 from tests.protocol.changes import Change, ChangeKind, Key, Row
 from tests.protocol.harness import Harness
 from tests.protocol.workers import LEASE, MAX_REQUEUES, SteppedWorker

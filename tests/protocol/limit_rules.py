@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from tests.protocol.changes import Change, ChangeKind, Row
 from tests.protocol.faults import Fault

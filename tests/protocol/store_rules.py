@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.outcomes import JOB_EXPIRED, Outcome
+from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED, Outcome
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, Event, JobState
 from sqlalchemy_brooq.worker.store import ClaimStatus, Settlement
 from tests.protocol.changes import ChangeKind, Row, Snapshot

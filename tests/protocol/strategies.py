@@ -8,7 +8,7 @@ from typing import Final
 
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import Event, Progress
 from tests.protocol.faults import Fault
 from tests.protocol.workers import (

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import TERMINAL, Event, JobState
-from sqlalchemy_brooq.worker.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from tests.protocol.changes import Change, ChangeKind, Key, Row, Snapshot, key_of
 from tests.protocol.faults import Fault
 from tests.protocol.harness import Harness, OpenTransaction

@@ -15,12 +15,12 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.engines import Database
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.attempt import Attempt, Handler
-from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.service import SHARED
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.worker import Worker

@@ -20,9 +20,9 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.outcomes import JOB_EXPIRED, NEXT_BATCH, SUCCESS
+from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED, NEXT_BATCH, SUCCESS
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, UNSUCCESSFUL, Event, JobState, Progress
-from sqlalchemy_brooq.worker.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from tests.protocol.changes import Change, ChangeKind, Row, key_of
 from tests.protocol.clients import EntryPoint, Operation, enqueue_objects
 from tests.protocol.faults import Fault

@@ -15,7 +15,7 @@ import pytest
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import lifespans
+from sqlalchemy_brooq.runtime import lifespans
 from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually

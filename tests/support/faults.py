@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
+from sqlalchemy_brooq.models.topics import TopicLike
 from sqlalchemy_brooq.testing.connection import before_execute
 from sqlalchemy_brooq.testing.faults import Fault, activate
 from sqlalchemy_brooq.testing.worker import InlineWorker
-from sqlalchemy_brooq.topics import TopicLike
-from sqlalchemy_brooq.worker.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 

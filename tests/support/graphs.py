@@ -12,9 +12,9 @@ from sqlalchemy import Engine, text
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics
-from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.resolver import Resolver
+from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.service import ServiceConnection
+from sqlalchemy_brooq.worker.services.resolver import Resolver
 from tests.support.queues import fast_config
 
 

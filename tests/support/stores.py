@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
-from sqlalchemy_brooq.worker.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore
 
 LEASE: Final = timedelta(seconds=30)

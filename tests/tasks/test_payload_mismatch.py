@@ -120,7 +120,7 @@ kinds = pytest.mark.parametrize("kind", KINDS)
 @pytest.fixture(autouse=True)
 def _no_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat every job as too old to wait for a newer worker."""
-    monkeypatch.setattr("sqlalchemy_brooq.worker.retry.DEPLOYMENT_WINDOW", timedelta(0))
+    monkeypatch.setattr("sqlalchemy_brooq.worker.execution.retry.DEPLOYMENT_WINDOW", timedelta(0))
 
 
 @kinds

@@ -21,8 +21,8 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.logs import JsonFormatter, TextFormatter, log_to_stderr
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util.log import LogEvent
-from sqlalchemy_brooq.worker.events import LOG_LEVELS
-from sqlalchemy_brooq.worker.leases import Reaper
+from sqlalchemy_brooq.worker.execution.events import LOG_LEVELS
+from sqlalchemy_brooq.worker.services.leases import Reaper
 from tests.support.commands import RunningWorker, has_crashed, render_url
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT

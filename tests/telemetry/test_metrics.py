@@ -19,9 +19,9 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.models import Job
-from sqlalchemy_brooq.outcomes import OutcomeLabel
+from sqlalchemy_brooq.models.outcomes import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
-from sqlalchemy_brooq.worker.events import EventReporter
+from sqlalchemy_brooq.worker.execution.events import EventReporter
 from tests.support.commands import RunningWorker, http_get, render_url
 from tests.support.metrics import ages, counted, values
 from tests.support.queues import count_by_state

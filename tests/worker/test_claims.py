@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.search import MAX_RESULT_AGE
+from sqlalchemy_brooq.worker.claiming.search import MAX_RESULT_AGE
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.handlers import register, sync_and_async
 from tests.support.programs import program

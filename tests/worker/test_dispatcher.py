@@ -22,14 +22,14 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
-from sqlalchemy_brooq.worker.attempt import AttemptTracker
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.executor import Executor
-from sqlalchemy_brooq.worker.limits import LimitedTopics
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.roundrobin import START, Backlog, RoundRobin
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
+from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.roundrobin import START, Backlog, RoundRobin
+from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.store import (
     CLAIM,
     DispatchResult,

@@ -11,7 +11,8 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker import dispatcher, planner
+from sqlalchemy_brooq.worker.claiming import planner
+from sqlalchemy_brooq.worker.services import dispatcher
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 

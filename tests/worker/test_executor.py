@@ -18,13 +18,13 @@ from sqlalchemy_brooq.config import Config, HandlerOptions
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.uuid7 import new_id
-from sqlalchemy_brooq.worker.attempt import Attempt, AttemptTracker, Handler, outcome_of
-from sqlalchemy_brooq.worker.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.events import EventReporter
-from sqlalchemy_brooq.worker.executor import DaemonThreadPool, Executor
-from sqlalchemy_brooq.worker.limits import LimitedTopics
-from sqlalchemy_brooq.worker.prefetch import Prefetch
-from sqlalchemy_brooq.worker.runner import Runner
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
+from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, outcome_of
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.executor import DaemonThreadPool, Executor
+from sqlalchemy_brooq.worker.execution.runner import Runner
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.threads import brooq_threads, fail_thread_start

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from sqlalchemy_brooq.worker.leases import Watchdog
+from sqlalchemy_brooq.worker.services.leases import Watchdog
 from sqlalchemy_brooq.worker.store import JobStore
 from tests.support.attempts import raiser
 from tests.support.logs import logged_events

@@ -22,7 +22,7 @@ from sqlalchemy_brooq import claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry import metrics
-from sqlalchemy_brooq.worker import attempt
+from sqlalchemy_brooq.worker.execution import attempt
 from tests.support.handlers import sync_and_async
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, add_jobs, all_settled

@@ -12,8 +12,8 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.telemetry.metrics import SampleCache, SampleKind
 from sqlalchemy_brooq.testing import advance, drain, interrupt, run_job
-from sqlalchemy_brooq.worker import slotmonitor
-from sqlalchemy_brooq.worker.maintenance import Sampler
+from sqlalchemy_brooq.worker.services import slotmonitor
+from sqlalchemy_brooq.worker.services.maintenance import Sampler
 from tests.support.faults import crash_before_settle
 from tests.support.handlers import BlockingHandler
 from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on

@@ -17,8 +17,8 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.worker import hooks, resolver
-from sqlalchemy_brooq.worker.maintenance import Retention
+from sqlalchemy_brooq.worker.services import hooks, resolver
+from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke
 from tests.support.graphs import edges, end, open_resolver, resolve, statuses

@@ -12,7 +12,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import with_schema
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.worker.dispatcher import Dispatcher
+from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from tests.support.queues import MakeQueue, add_jobs
 from tests.support.recording import capture_notifications
 from tests.support.waiting import eventually

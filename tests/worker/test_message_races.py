@@ -18,8 +18,8 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.db.sql.dependencies import probe
-from sqlalchemy_brooq.worker import messages
-from sqlalchemy_brooq.worker.steps import SAVE_WAIT
+from sqlalchemy_brooq.worker.execution.steps import SAVE_WAIT
+from sqlalchemy_brooq.worker.services import messages
 from tests.support.catalogs import run_sql
 from tests.support.graphs import resolve, statuses
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows

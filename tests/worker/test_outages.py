@@ -13,7 +13,7 @@ from sqlalchemy import Engine, create_engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.queue import queue_state
-from sqlalchemy_brooq.worker import dispatcher
+from sqlalchemy_brooq.worker.services import dispatcher
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row

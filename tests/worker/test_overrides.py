@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker import search
+from sqlalchemy_brooq.worker.claiming import search
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.recording import await_statements, capture_statements

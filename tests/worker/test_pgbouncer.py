@@ -24,7 +24,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.worker import search
+from sqlalchemy_brooq.worker.claiming import search
 from tests.support.cli_app import insert_job, wait_for_result, write_app
 from tests.support.commands import RunningWorker, render_url, run_every_feature
 from tests.support.doc_pages import PageRunner

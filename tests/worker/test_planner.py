@@ -18,11 +18,11 @@ from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
-from sqlalchemy_brooq.worker import planner as planner_module
-from sqlalchemy_brooq.worker.limits import LimitedTopics
-from sqlalchemy_brooq.worker.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.prefetch import Prefetch
-from sqlalchemy_brooq.worker.roundrobin import Backlog, ClaimRequest, Cursor, RoundRobin
+from sqlalchemy_brooq.worker.claiming import planner as planner_module
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
+from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
+from sqlalchemy_brooq.worker.claiming.roundrobin import Backlog, ClaimRequest, Cursor, RoundRobin
 from sqlalchemy_brooq.worker.store import SearchResult
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -128,7 +128,7 @@ class Simulation:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, workers: int = 1, full_search_time: float = 0.0) -> None:
         self.now = 0.0
         monkeypatch.setattr(planner_module, "time", SimpleNamespace(monotonic=lambda: self.now))
-        monkeypatch.setattr("sqlalchemy_brooq.worker.search.random", random.Random(0))
+        monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.search.random", random.Random(0))
         self.executor = executor = SimpleNamespace(slots=10, free=lambda _: 10, prefetch=Prefetch(), running=tuple)
         executor.return_waiting = lambda _: None
         self.planners = [ClaimPlanner(["t"], LimitedTopics(), cast(Any, executor), 1.0) for _ in range(workers)]

@@ -15,9 +15,9 @@ from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import fake_claim
-from sqlalchemy_brooq.worker.leases import Heartbeat, Reaper, Watchdog
-from sqlalchemy_brooq.worker.prefetch import MAX_JOBS, STREAK_PER_JOB, AutoPrefetch
-from sqlalchemy_brooq.worker.roundrobin import START, Backlog, RoundRobin
+from sqlalchemy_brooq.worker.claiming.prefetch import MAX_JOBS, STREAK_PER_JOB, AutoPrefetch
+from sqlalchemy_brooq.worker.claiming.roundrobin import START, Backlog, RoundRobin
+from sqlalchemy_brooq.worker.services.leases import Heartbeat, Reaper, Watchdog
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
@@ -39,7 +39,7 @@ def release(make_queue: MakeQueue) -> Iterator[threading.Event]:
 def always_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets all jobs count as quick and wait for a slot, however long a busy machine takes, until ``undo``."""
     monkeypatch.setattr(AutoPrefetch, "max_wait", 3_600)
-    monkeypatch.setattr("sqlalchemy_brooq.worker.prefetch.TARGET_WAIT", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.prefetch.TARGET_WAIT", 3_600)
 
 
 def create_worker(

@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker import presence
+from sqlalchemy_brooq.worker.services import presence
 from tests.support.catalogs import run_sql
 from tests.support.commands import RunningWorker, invoke, invoke_json, render_url
 from tests.support.incident import insert_worker

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from sqlalchemy_brooq.states import Progress
-from sqlalchemy_brooq.worker.leases import ProgressWriter
+from sqlalchemy_brooq.worker.services.leases import ProgressWriter
 from sqlalchemy_brooq.worker.store import JobStore
 from tests.support.attempts import isolation_levels
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table

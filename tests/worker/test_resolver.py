@@ -12,7 +12,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.worker import resolver
+from sqlalchemy_brooq.worker.services import resolver
 from tests.support.commands import invoke
 from tests.support.graphs import chain, end, open_resolver, resolve, statuses
 from tests.support.logs import logged_events

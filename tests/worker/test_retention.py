@@ -21,8 +21,8 @@ from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql.retention import START_CURSOR, candidates, purge
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import TERMINAL, JobState
-from sqlalchemy_brooq.worker import maintenance
-from sqlalchemy_brooq.worker.maintenance import Retention, states_by_ttl
+from sqlalchemy_brooq.worker.services import maintenance
+from sqlalchemy_brooq.worker.services.maintenance import Retention, states_by_ttl
 from tests.support.graphs import edges, end, statuses
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
 from tests.support.waiting import eventually

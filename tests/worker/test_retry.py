@@ -16,9 +16,9 @@ from sqlalchemy.exc import DBAPIError, OperationalError, PendingRollbackError
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.config import Config, HandlerOptions, ResolvedOptions
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
-from sqlalchemy_brooq.outcomes import Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, Event
-from sqlalchemy_brooq.worker import retry
+from sqlalchemy_brooq.worker.execution import retry
 
 DEFAULTS = HandlerOptions(max_attempts=3).resolve(Config())
 

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
-from sqlalchemy_brooq.worker.maintenance import (
+from sqlalchemy_brooq.worker.services.maintenance import (
     MAX_SAMPLE_INTERVAL,
     SAMPLE_INTERVALS,
     SAMPLER_IDLE_TIMEOUT,

@@ -15,7 +15,7 @@ from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.models import Job, metadata
 from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleCache, SampleKind
-from sqlalchemy_brooq.worker.maintenance import (
+from sqlalchemy_brooq.worker.services.maintenance import (
     SAMPLE_INTERVALS,
     Sampler,
 )

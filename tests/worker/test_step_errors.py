@@ -26,7 +26,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, run_job
-from sqlalchemy_brooq.worker.steperrors import encode_error, rebuild_error
+from sqlalchemy_brooq.worker.execution.steperrors import encode_error, rebuild_error
 from tests.support.faults import crash_before_settle
 from tests.support.queues import MakeQueue
 

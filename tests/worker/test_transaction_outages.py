@@ -23,7 +23,7 @@ from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.worker.guard import GuardedSession
+from sqlalchemy_brooq.worker.execution.guard import GuardedSession
 from tests.support.local_postgres import LocalPostgres
 from tests.support.proxies import firewall, muted
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
@@ -228,7 +228,7 @@ def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: Make
 def test_silently_dropped_connection_is_replaced(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, driver: str, *, pre_ping: bool
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.transaction.CONNECT_TIMEOUT", 1)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.execution.transaction.CONNECT_TIMEOUT", 1)
     monkeypatch.setattr("sqlalchemy_brooq.db.connection.PING_AFTER", 0)
 
     async def async_handler(claim: brooq.Claim, session: AsyncSession) -> None:

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.worker.search import FAST_POLL_WINDOW
+from sqlalchemy_brooq.worker.claiming.search import FAST_POLL_WINDOW
 from tests.support.entry_points import create_job_in_state, open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
@@ -307,7 +307,7 @@ WORKER_SCRIPT = """
     import sys
     import sqlalchemy_brooq as brooq
     from sqlalchemy import create_engine
-    from sqlalchemy_brooq.worker.search import SearchSchedule
+    from sqlalchemy_brooq.worker.claiming.search import SearchSchedule
 
     # Only the end of fast polling is postponed. A longer FAST_POLL_WINDOW would also slow it down.
     notify = SearchSchedule.notify

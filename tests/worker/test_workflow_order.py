@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.models import UNRESOLVED
-from sqlalchemy_brooq.worker.maintenance import Retention
+from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.graphs import chain, edges, end, resolve, statuses
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on

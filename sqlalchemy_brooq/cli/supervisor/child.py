@@ -20,9 +20,9 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy_brooq.cli.errors import ApplicationError
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch, find_exception
-from sqlalchemy_brooq.group import QueueGroup
-from sqlalchemy_brooq.worker.autostop import ProcessKiller, RunOptions
-from sqlalchemy_brooq.worker.signals import StopSignals
+from sqlalchemy_brooq.runtime.group import QueueGroup
+from sqlalchemy_brooq.runtime.signals import StopSignals
+from sqlalchemy_brooq.worker.services.autostop import ProcessKiller, RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
 log = logging.getLogger("sqlalchemy_brooq.worker")

@@ -1,4 +1,4 @@
-"""Statements for dependencies between jobs. `worker.resolver` explains ``waits_for`` and ``awaited``.
+"""Statements for dependencies between jobs. `worker.services.resolver` explains ``waits_for`` and ``awaited``.
 
 One large workflow makes the planner's statistics useless: half a table may share a parent that did not exist a minute
 ago. So these statements look rows up in subqueries instead of joins, and test equality with a range and an ORDER BY

@@ -1,4 +1,4 @@
-"""Statements that enqueue the ``on_failure`` jobs of dead and canceled jobs. `worker.hooks` explains them."""
+"""Statements that enqueue the ``on_failure`` jobs of dead and canceled jobs. `worker.services.hooks` explains them."""
 
 from __future__ import annotations
 

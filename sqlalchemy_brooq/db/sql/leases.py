@@ -35,7 +35,7 @@ from sqlalchemy_brooq.db.sql.common import (
     update_joined,
 )
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.outcomes import JOB_EXPIRED
+from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import Event
 
 REAPED: Final = (JOB.c.id, JOB.c.topic, JOB.c.attempts, JOB.c.requeues, JOB.c.state)

@@ -1,4 +1,4 @@
-"""Statements that send and receive messages, and wake the jobs that wait for them. See `worker.messages`."""
+"""Statements that send and receive messages, and wake the jobs that wait for them. See `worker.services.messages`."""
 
 from __future__ import annotations
 

@@ -13,9 +13,9 @@ from sqlalchemy.dialects.postgresql import array, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Text
 
-from sqlalchemy_brooq.attribution import Attribution
 from sqlalchemy_brooq.db.sql.common import AnySelect, clamp_timestamp
 from sqlalchemy_brooq.models import OVERRIDE
+from sqlalchemy_brooq.models.attribution import Attribution
 
 _HAS_LIMIT: Final = or_(OVERRIDE.c.rate_limit.is_not(None), OVERRIDE.c.global_concurrency.is_not(None))
 

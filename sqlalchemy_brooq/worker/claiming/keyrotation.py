@@ -1,0 +1,183 @@
+"""Fairness between the concurrency keys of a topic, and their rate limits and holds."""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import Connection
+
+from sqlalchemy_brooq.db.connection import Rows
+from sqlalchemy_brooq.db.sql import holds as holds_sql
+from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.worker.claiming.keygaps import MAX_KEY, MIN_KEY, KeyGaps
+from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
+
+CONTINUE_DELAY: Final = 0.05
+"""Seconds before a claim is continued that met locked jobs, or too many keys whose jobs cannot start."""
+MAX_UNKEYED_JOBS: Final = 250
+"""How many jobs without a key are looked up in advance."""
+UNKEYED_SEARCH_SHARE: Final = 0.03
+"""The share of time that looking them up may take."""
+KEY_COUNT: Final = 2**64
+
+SPEND_KEY_TOKENS: Final = holds_sql.spend_key_tokens()
+
+
+class KeyRotation:
+    """Selects jobs so that the keys of each priority take turns: a selection starts after the key served last.
+
+    It skips the keys that are held, or have no token of *rate_limit*. For both, ``brooq_key`` says when a key is free.
+    """
+
+    def __init__(self, topic: str, *, fifo: bool, rate_limit: str | None = None) -> None:
+        self._topic = topic
+        self.bucket = TokenBucket(rate_limit, None) if rate_limit else None
+        self.gaps = KeyGaps(topic)
+        self._keyed_groups = limits_sql.keyed_groups(fifo=fifo)
+        self._unkeyed_groups = limits_sql.unkeyed_groups(fifo=fifo)
+        self._find_unkeyed = limits_sql.find_unkeyed(fifo=fifo)
+        self._unkeyed: list[UUID] = []
+        # A random start keeps workers that restart often from favoring the same keys.
+        self.cursors = dict.fromkeys(reversed(PRIORITIES), random.randint(MIN_KEY, MAX_KEY))  # noqa: S311
+        self.max_keys = 1_000
+        """How many keys a selection visits in a row. It bounds the time for which the topic is locked."""
+        self.max_unkeyed = MAX_UNKEYED_JOBS
+        self.next_search_at = 0.0
+        """When `search_unkeyed` may run its query again."""
+        self.continue_at = math.inf
+        """When to select again, because the latest selection may have overlooked jobs, or a key becomes free."""
+        self._has_changed = True  # whether a key may have become free since the latest selection
+        self._selected: dict[UUID, Any] = {}  # the group of each job in the latest selection
+        self._selected_at, self._next_free_at = 0.0, math.inf  # on the database's clock
+        self._clock_offset = 0.0  # converts such a time to a monotonic one
+        self._unvisited: dict[int, int] = {}  # by priority, the length of the range not searched since the last change
+
+    def mark_changed(self) -> None:
+        """Look at every key again."""
+        self._has_changed = self.gaps.is_outdated = True
+
+    def search_gaps(self, execute: Callable[..., Rows]) -> None:
+        """Find the ranges of keys that selections can jump over, if many keys are blocked and it is time to."""
+        if self.gaps.search(execute, self._interval):
+            self._has_changed = True
+
+    def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
+        """Look up the next jobs without a key, if it is time to. This can be slow, so it precedes the lock.
+
+        An outdated list can delay jobs, but not break their order: those that it lacks were enqueued later.
+        """
+        started_at = time.monotonic()
+        self.continue_at = self.next_search_at if started_at < self.next_search_at else math.inf
+        if started_at >= self.next_search_at:
+            [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=self.max_unkeyed)
+            self.next_search_at = started_at + seconds / UNKEYED_SEARCH_SHARE
+
+    def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
+        """Return the jobs to claim, and move the cursors past their keys."""
+        has_changed, self._has_changed = self._has_changed, False
+        origins = dict(self.cursors)
+        parameters = parameters | self.search_parameters(parameters["want"])
+        started_at = time.monotonic()
+        rows = connection.execute(self._keyed_groups, parameters).all()
+        groups, summary = [row for row in rows if row.key is not None], rows[0]
+        if summary.now >= self._next_free_at:
+            has_changed = self.gaps.is_outdated = True
+        if has_changed:
+            self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
+        self._selected_at, self._clock_offset = summary.now, started_at - summary.now
+        self._next_free_at = math.inf
+        if summary.next_free_at is not None:
+            self._continue_when_free(summary.next_free_at)
+        if self._unkeyed:
+            groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
+        jobs, stops = self._rank(groups)
+        self.gaps.record_selection(is_crowded=summary.is_crowded, is_full=len(jobs) >= parameters["want"])
+        self.continue_at = min(self.continue_at, self.gaps.search_at)
+        if not (groups and (slots := groups[0].topic_slots)):
+            return []
+        selected, postponed = jobs[:slots], jobs[slots:]
+        self._selected = dict(selected)
+        self.cursors.update((group.priority, group.key) for _, group in selected)
+        # Where the search gave up and all that it found was selected, continue after the last key that it visited.
+        for priority in stops.keys() - {group.priority for _, group in postponed}:
+            self.cursors[priority] = stops[priority]
+            self._unvisited[priority] -= (stops[priority] - origins[priority]) % KEY_COUNT or KEY_COUNT
+            if self._unvisited[priority] > 0:
+                self.continue_at = min(self.continue_at, time.monotonic() + CONTINUE_DELAY)
+        return list(self._selected)
+
+    def spend_tokens(self, connection: Connection, claimed: Rows) -> None:
+        """Charge the keys for those jobs of the latest selection that were *claimed*."""
+        if (bucket := self.bucket) is None or not claimed:
+            return
+        charged_at = charge_time(claimed, self._selected_at)
+        groups = [self._selected[row.id] for row in claimed]
+        spent_until = {group.key: _spent_until(group, bucket) for group in groups}
+        counts = Counter(group.key for group in groups)
+        free_at = [bucket.spend(spent_until[key], charged_at, count) + bucket.interval for key, count in counts.items()]
+        parameters = {"topic_name": self._topic, "key_hash": list(counts), "key_free_at": free_at}
+        connection.execute(SPEND_KEY_TOKENS, parameters)
+        if exhausted := [each for each in free_at if each > self._selected_at]:
+            self._continue_when_free(min(exhausted))
+
+    def search_parameters(self, want: int) -> dict[str, Any]:
+        """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
+        ranges: list[tuple[int, int, int]] = []
+        for priority, cursor in self.cursors.items():
+            ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
+        arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
+        return {
+            **arrays,
+            **self.gaps.parameters(),
+            "max_keys": self.max_keys,
+            "max_groups": want + len(ranges),  # each may end without a job
+            "key_burst": min(int(self.bucket.burst), want) if self.bucket else None,
+            "key_interval": self._interval,
+        }
+
+    @property
+    def _interval(self) -> float | None:
+        return self.bucket.interval if self.bucket else None
+
+    def _continue_when_free(self, free_at: float) -> None:
+        self._next_free_at = min(self._next_free_at, free_at)
+        if self.bucket is not None:
+            free_at = self.bucket.refilled_at(free_at - self.bucket.interval)
+        self.continue_at = min(self.continue_at, free_at + self._clock_offset)
+
+    def _key_slots(self, group: Any) -> int:
+        slots: int = group.key_slots
+        if self.bucket is None:
+            return slots
+        # The statement has checked the first token, which rounding could hide here.
+        return min(slots, max(1, self.bucket.tokens(_spent_until(group, self.bucket), self._selected_at)))
+
+    def _rank(self, groups: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
+        """Return (id, group) of the jobs in the order to serve them, and by priority where the search gave up.
+
+        Within a priority, every key's first job comes before any second one.
+        """
+        ranked = []
+        stops: dict[int, int] = {}
+        taken: Counter[int] = Counter()
+        for group in sorted(groups, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
+            if group.priority in stops:  # the keys that were not searched have their turn first
+                continue
+            for job_id in group.ids[: max(0, self._key_slots(group) - taken[group.key])]:
+                taken[group.key] += 1
+                ranked.append(((-group.priority, taken[group.key]), job_id, group))
+            if group.is_last:
+                stops[group.priority] = group.key
+        return [(job_id, group) for _, job_id, group in sorted(ranked, key=lambda job: job[0])], stops
+
+
+def _spent_until(group: Any, bucket: TokenBucket) -> float:
+    """Return the state of a key's bucket. It starts with a single token when a hold ends."""
+    return 0.0 if group.free_at is None else float(group.free_at) - bucket.interval

@@ -1,0 +1,287 @@
+"""Concurrency limits, rate limits and FIFO order: which jobs of a limited topic may start, and when to try again.
+
+Limits that span workers are enforced under a lock on the topic's row (see ``db/sql/limits.py``). They count the jobs
+that hold a lease, so there is no counter that a crash could leave wrong. The state in this module only decides when
+and where to look.
+
+An override can give limits to any topic while the worker runs. The topic then gets a new `LimitedTopic`.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from sqlalchemy import Connection
+
+from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions
+from sqlalchemy_brooq.db.connection import Rows
+from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.models.overrides import apply_override, describe_limits, split_override
+from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.worker.claiming.keyrotation import CONTINUE_DELAY, KeyRotation
+from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
+
+MIN_LOCK_RETRY_DELAY: Final = 0.002
+"""Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
+CHECK_INTERVAL: Final = 0.5
+"""Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
+MAX_CHECK_SHARE: Final = 0.2
+"""The share of time that these checks may take."""
+MAX_REPEAT_DELAY: Final = 2.0
+"""The most seconds by which `repeat_at` delays work, however slow it was."""
+RECLAIM_INTERVAL: Final = 5.0
+"""Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
+
+LOCK_TOPIC: Final = limits_sql.lock_topic()
+SPEND_TOKENS: Final = limits_sql.spend_tokens()
+NEXT_JOBS: Final = limits_sql.next_jobs()
+
+Overrides: TypeAlias = Mapping[str, Mapping[str, Any]]
+"""The stored values of each override, by topic. They may be invalid."""
+
+
+def override_options(options: ResolvedOptions, override: Mapping[str, Any] | None) -> ResolvedOptions:
+    """Return the options of a handler with the limits of *override*, if there is one."""
+    return ResolvedOptions(**apply_override(vars(options), override)) if override else options
+
+
+def has_key_limit(options: ResolvedOptions) -> bool:
+    """Return whether the jobs of a topic are claimed by key."""
+    return any(getattr(options, name) for name in KEY_LIMITS)
+
+
+def repeat_at(started_at: float, finished_at: float, share: float) -> float:
+    """Return when to repeat some work so that it takes only this *share* of the time, within `MAX_REPEAT_DELAY`."""
+    return min(started_at + (finished_at - started_at) / share, finished_at + MAX_REPEAT_DELAY)
+
+
+class LimitedTopics:
+    """The limited topics of a worker, and which of them are worth a claim. Times are monotonic seconds.
+
+    Such a claim takes several statements, and often finds that no job may start. So a keyed topic is claimed
+    only after something has changed: a job has ended here, or one statement for all topics shows a new checksum.
+
+    Args:
+        topics: All topics of the worker, with the options from their code.
+    """
+
+    def __init__(self, topics: Iterable[LimitedTopic] = ()) -> None:
+        self._lock = threading.Lock()
+        declared = list(topics)
+        self._declared = {topic.name: topic.options for topic in declared}
+        self._overrides: Overrides = {}
+        self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
+        self._checksums: dict[str, object] = {}  # of the topics that have ready jobs; None if unknown
+        self._notified_until: dict[str, float] = {}
+        self._checked_at = -math.inf
+        self._check_at = self._check_allowed_at = self._reclaim_at = 0.0
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._topics
+
+    @property
+    def check_due_at(self) -> float:
+        """When `check` has something to do."""
+        return max(self._check_at, self._check_allowed_at) if self._checksums else math.inf
+
+    def has_work(self, now: float) -> bool:
+        """Return whether a topic has ready jobs, as far as is known, or is about to be claimed."""
+        with self._lock:
+            return bool(self._checksums) or any(topic.due_at <= now for topic in self._topics.values())
+
+    def follow(self, overrides: Overrides) -> list[str]:
+        """Apply the current *overrides*, and return the topics for which they have changed."""
+        previous, self._overrides = self._overrides, overrides
+        if overrides == previous:
+            return []
+        changed = sorted(name for name in {*previous, *overrides} if previous.get(name) != overrides.get(name))
+        for name in changed:
+            topic = LimitedTopic(name, override_options(self._declared[name], overrides.get(name)))
+            topic.request_claim()
+            with self._lock:
+                if topic.has_limits:
+                    self._topics[name] = topic
+                    self._checksums[name] = None
+                else:
+                    self._topics.pop(name, None)
+                    self._checksums.pop(name, None)
+            _log_override(name, overrides.get(name, {}))
+        return changed
+
+    def notify(self, names: Iterable[str], until: float) -> None:
+        """Note that jobs were enqueued for these topics, and that more may follow without a notification."""
+        with self._lock:
+            for name in self._topics.keys() & names:
+                self._notified_until[name] = until
+                if name in self._checksums:
+                    self._checksums[name] = None
+
+    def update(self, ready: Collection[str], *, complete: bool) -> None:
+        """Note the topics in which a search has found *ready* jobs. If it was *complete*, the others have none."""
+        with self._lock:
+            if complete:
+                self._checksums = {name: checksum for name, checksum in self._checksums.items() if name in ready}
+            for name in self._topics.keys() & ready:
+                is_unknown = self._checksums.setdefault(name, None) is None
+                if is_unknown or self._checked_at < self._notified_until.get(name, -math.inf):
+                    self._check_at = 0.0
+
+    def check(self, fetch_statuses: Callable[[Collection[LimitedTopic]], Rows]) -> None:
+        """Request a claim for each topic that has changed, if it is time to. See `JobStore.topic_statuses`."""
+        started_at = time.monotonic()
+        with self._lock:
+            if started_at < self.check_due_at:
+                return
+            self._checked_at, self._check_at = started_at, started_at + CHECK_INTERVAL
+            topics = [self._topics[name] for name in self._checksums]
+        try:
+            statuses = {status.topic: status for status in fetch_statuses(topics)}
+        finally:  # a check that keeps timing out must leave time for claims
+            self._check_allowed_at = repeat_at(started_at, time.monotonic(), MAX_CHECK_SHARE)
+        with self._lock:
+            for topic in topics:
+                self._compare(topic, statuses.get(topic.name))
+            if started_at >= self._reclaim_at:
+                self._reclaim_at = started_at + RECLAIM_INTERVAL
+                ready = [topic for topic in self._topics.values() if topic.name in statuses]
+                if waiting := [topic for topic in ready if topic.due_at == math.inf]:
+                    waiting[0].request_claim()
+
+    def release(self, names: Iterable[str]) -> None:
+        """Note that jobs of these topics no longer count against their limits."""
+        if self._topics:
+            with self._lock:
+                for name in self._topics.keys() & names:
+                    self._topics[name].mark_changed()
+
+    def requested(self) -> list[LimitedTopic]:
+        """Return the topics that are worth a claim now or later, in the order in which to serve them."""
+        now = time.monotonic()
+        with self._lock:
+            topics = [topic for topic in self._topics.values() if topic.due_at < math.inf]
+        return sorted(topics, key=lambda topic: max(topic.due_at, now))
+
+    def end_claim(self, topic: LimitedTopic, *, again: bool) -> None:
+        """Move *topic* behind the others, and request another claim if *again*."""
+        with self._lock:
+            self._topics[topic.name] = self._topics.pop(topic.name)
+        if again:
+            topic.mark_changed()
+
+    def _compare(self, topic: LimitedTopic, status: Any) -> None:
+        if status is None:
+            self._checksums.pop(topic.name, None)
+        elif topic.keys is None or status.checksum != self._checksums.get(topic.name):  # only keys hide ready jobs
+            self._checksums[topic.name] = status.checksum
+            if status.running < (topic.options.global_concurrency or math.inf):
+                topic.mark_changed()
+
+
+def _log_override(topic: str, override: Mapping[str, Any]) -> None:
+    limits, problems = split_override(override)
+    extra = {"event": LogEvent.LIMITS_CHANGED.value, "topic": topic}
+    if problems:
+        log.warning("ignoring an invalid value in the override of %s: %s", topic, "; ".join(problems), extra=extra)
+    if limits:
+        log.info("%s has the override %s", topic, describe_limits(limits), extra=extra)
+    else:
+        log.info("%s has the limits from its code", topic, extra=extra)
+
+
+class LimitedTopic:
+    """A topic with limits. Times are monotonic seconds."""
+
+    def __init__(self, name: str, options: ResolvedOptions) -> None:
+        self.name = name
+        self.options = options
+        self.keys = None
+        if has_key_limit(options):
+            self.keys = KeyRotation(name, fifo=options.fifo, rate_limit=options.key_rate_limit)
+        self._bucket = TokenBucket(options.rate_limit, options.rate_burst) if options.rate_limit else None
+        self.counts_leases = bool(options.global_concurrency or self.keys)
+        self.needs_lock = bool(self.counts_leases or self._bucket)
+        """Whether any of the limits spans workers."""
+        self.has_limits = self.needs_lock or options.local_concurrency is not None
+        self._requested_at = math.inf
+        self._refilled_at = 0.0
+        self._lock_failures = 0
+        self._locked_jobs: set[UUID] = set()
+
+    @property
+    def due_at(self) -> float:
+        """When to claim next; infinite if there is no reason to."""
+        return max(self._requested_at, self._refilled_at)
+
+    def request_claim(self, at: float = 0.0) -> None:
+        """Claim no later than *at*, or as soon afterwards as the rate limit allows."""
+        self._requested_at = min(self._requested_at, at)
+
+    def mark_changed(self) -> None:
+        """Claim as soon as possible, and look at every key again."""
+        if self.keys is not None:
+            self.keys.mark_changed()
+        self.request_claim()
+
+    def clear_request(self) -> None:
+        """Note that the requested claim is about to start."""
+        self._requested_at = math.inf
+
+    def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
+        """Claim as many jobs as the limits allow, and return the rows from *write*.
+
+        Args:
+            connection: A connection in a new READ COMMITTED transaction.
+            want: The number of free slots.
+            skip: Jobs not to claim.
+            write: Claims the given jobs, and returns (id, claimed_at) of those that it got.
+        """
+        self.clear_request()  # this claim also sees the outcomes that were written since it was planned
+        started_at = time.monotonic()
+        lock = connection.execute(LOCK_TOPIC, {"topic_name": self.name}).one()
+        if lock.spent_until is None:
+            self._lock_failures += 1
+            self.request_claim(time.monotonic() + MIN_LOCK_RETRY_DELAY * random.uniform(0, self._lock_failures))  # noqa: S311
+            return []
+        self._lock_failures = 0
+        if (bucket := self._bucket) is None:
+            return self.claim_jobs(connection, want, skip, write)
+
+        spent_until = lock.spent_until
+        want = min(want, bucket.tokens(spent_until, lock.now))
+        if claimed := self.claim_jobs(connection, want, skip, write) if want else []:
+            spent_until = bucket.spend(spent_until, charge_time(claimed, lock.now), len(claimed))
+            connection.execute(SPEND_TOKENS, {"topic_name": self.name, "until": spent_until})
+        if not bucket.tokens(spent_until, lock.now):
+            self._refilled_at = started_at + bucket.refilled_at(spent_until) - lock.now
+            self.request_claim()
+        return claimed
+
+    def claim_jobs(self, connection: Connection, want: int, skip: set[UUID], write: Callable[..., Rows]) -> Rows:
+        """Like `claim`, but without the lock and the rate limit of the whole topic."""
+        parameters = {
+            "topic_name": self.name,
+            "want": want,
+            "global_limit": self.options.global_concurrency,
+            "key_limit": 1 if self.options.fifo else self.options.key_concurrency,
+            "skip": [*skip, *self._locked_jobs],
+        }
+        if self.keys is None:
+            ids = list(connection.scalars(NEXT_JOBS, parameters))
+        else:
+            ids = self.keys.select(connection, parameters)
+        claimed = write(ids) if ids else []
+        if self.keys is not None:
+            self.keys.spend_tokens(connection, claimed)
+            self.request_claim(self.keys.continue_at)
+        if missed := set(ids).difference(row.id for row in claimed):
+            self.request_claim(time.monotonic() + CONTINUE_DELAY)
+        elif self._locked_jobs:  # no checksum changes if the transaction that has locked them is rolled back
+            self.request_claim(time.monotonic() + CHECK_INTERVAL)
+        self._locked_jobs = self._locked_jobs | missed if missed else set()
+        return claimed

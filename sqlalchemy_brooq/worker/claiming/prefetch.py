@@ -1,0 +1,131 @@
+"""How many jobs a worker claims before a slot is free, and of which topics.
+
+Prefetching is a bet that the next jobs are like the previous ones. A worker therefore has to earn it with a *streak* of
+ordinary jobs, and starts over whenever something else happens. A lost bet then affects only a few jobs.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from itertools import takewhile
+from statistics import fmean
+from typing import Final, Literal
+
+from sqlalchemy_brooq.claim import claim_state
+from sqlalchemy_brooq.worker.claiming.roundrobin import Backlog
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
+
+TARGET_WAIT: Final = 0.04
+"""Seconds within which an automatically prefetched job is expected to start. Slower topics are not prefetched."""
+MAX_WAIT: Final = 1.0
+"""Seconds after which such a job is returned if it has not started."""
+STREAK_PER_JOB: Final = 8
+"""How many jobs of a streak earn one prefetched job."""
+MAX_JOBS: Final = 64
+MAX_JOB_SIZE: Final = 2**16
+"""The most jobs that are prefetched automatically, and the most characters of JSON in each: 4 MB in total."""
+MAX_SAMPLES: Final = 20
+"""The number of runs after which a topic's average becomes a moving one."""
+MIN_RUN_TIME: Final = 1e-6
+
+
+class Prefetch:
+    """A fixed number of jobs may wait for a slot, of any topic and for any length of time."""
+
+    max_wait = math.inf
+    """Seconds after which a waiting job is returned."""
+    equal_shares = False
+    """Whether a backlog may get no more than its share of a claim that prefetches."""
+
+    def __init__(self, count: int = 0) -> None:
+        self.count = count
+        """How many jobs may wait regardless of their topics."""
+
+    def may_wait(self, _attempt: Attempt) -> bool:
+        """Return whether an attempt may wait for a slot."""
+        return True
+
+    def end_streak(self) -> None:
+        """Note that the next jobs may not be like the previous ones."""
+
+    def observe(self, attempt: Attempt) -> None:
+        """Note that *attempt* was claimed."""
+
+    def record(self, attempt: Attempt, seconds: float) -> None:
+        """Note that *attempt* has occupied its slot for this many *seconds*."""
+
+    def plan(
+        self, backlogs: Sequence[Backlog], _running: Collection[Attempt], _now: float
+    ) -> tuple[Sequence[Backlog], int]:
+        """Return the first of *backlogs* that one claim may serve, and how many jobs may then wait for a slot."""
+        return backlogs, self.count
+
+
+class AutoPrefetch(Prefetch):
+    """As many jobs may wait as the *slots* are expected to start within `TARGET_WAIT`, and the streak allows."""
+
+    max_wait = MAX_WAIT
+    equal_shares = True  # otherwise the slowest topic could get all that the average allows
+
+    def __init__(self, slots: int) -> None:
+        super().__init__()
+        self._slots = slots
+        self._run_times: dict[str, float] = {}
+        self._samples: dict[str, int] = {}
+        self._streak = 0
+        self._priority = 0
+
+    def may_wait(self, attempt: Attempt) -> bool:
+        """Return whether the job is ordinary: it is small, and a crash of the process would only delay it by a lease.
+
+        A crash requeues every claimed job. That counts towards ``max_requeues``, adds a delay from the second time on,
+        and can outlast ``expires_at``.
+        """
+        state = claim_state(attempt.claim)
+        has_max_requeues = attempt.handler.options.max_requeues is not None
+        is_at_risk = has_max_requeues or attempt.claim.requeues > 0 or state.expires_at is not None
+        return not is_at_risk and state.size <= MAX_JOB_SIZE
+
+    def end_streak(self) -> None:
+        """Claim only for free slots, until a new streak has earned more."""
+        self._streak = 0
+
+    def observe(self, attempt: Attempt) -> None:
+        """End the streak unless the job is ordinary and has the same priority. More urgent jobs may follow."""
+        if attempt.claim.priority != self._priority or not self.may_wait(attempt):
+            self._priority = attempt.claim.priority
+            self.end_streak()
+
+    def record(self, attempt: Attempt, seconds: float) -> None:
+        """Update the streak and the topic's average. Without a lock, an update may be lost, which does not matter."""
+        if self.may_wait(attempt):
+            self._streak = self._streak + 1 if attempt.claim.priority == self._priority else 0
+            topic = attempt.handler.topic
+            samples = self._samples[topic] = min(self._samples.get(topic, 0) + 1, MAX_SAMPLES)
+            average = self._run_times.get(topic, seconds)
+            self._run_times[topic] = average + (seconds - average) / samples
+
+    def plan(
+        self, backlogs: Sequence[Backlog], running: Collection[Attempt], now: float
+    ) -> tuple[Sequence[Backlog], int]:
+        """Prefetch from the fast backlogs that are next in turn. A slow one gets its turn once a slot is free."""
+        earned = min(self._streak // STREAK_PER_JOB, MAX_JOBS)
+        if not earned or any(each.claim.priority > backlogs[0].priority for each in running):
+            return backlogs, 0
+        peers = [backlog for backlog in backlogs if backlog.priority == backlogs[0].priority]
+        fast = list(takewhile(lambda backlog: self._is_fast(backlog.topic), peers))
+        free_slots = self._slots - len(running)
+        if not fast or (len(fast) < len(peers) and len(fast) < free_slots):
+            return backlogs, 0
+        finishing = sum(self._is_fast(each.handler.topic) and now - each.started_at < TARGET_WAIT for each in running)
+        run_time = max(fmean([self._run_times[backlog.topic] for backlog in fast]), MIN_RUN_TIME)
+        return fast, min(int((free_slots + finishing) * TARGET_WAIT / run_time), earned)
+
+    def _is_fast(self, topic: str) -> bool:
+        return self._run_times.get(topic, math.inf) <= TARGET_WAIT
+
+
+def create_prefetch(setting: int | Literal["auto"], slots: int) -> Prefetch:
+    """Return the policy for the setting ``prefetch``."""
+    return AutoPrefetch(slots) if setting == "auto" else Prefetch(setting)

@@ -1,0 +1,141 @@
+"""The order in which topics and priorities are served, and the requests that claim their jobs."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import UTC, datetime
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic
+
+SPARE_TOPICS: Final = 8
+"""How many more topics than jobs a request has at one priority, in case other workers have emptied some."""
+
+Cursor = tuple[datetime, UUID]
+"""The ``available_at`` and ``id`` at which an index scan starts."""
+START: Final[Cursor] = (datetime.min.replace(tzinfo=UTC), MIN_ID)
+"""The start of the index. It precedes even ``-infinity``."""
+
+
+class Backlog(NamedTuple):
+    """The ready jobs of one topic at one priority."""
+
+    priority: int
+    topic: str
+
+
+class Branch(NamedTuple):
+    """One index scan of a claim: up to `limit` jobs of a backlog."""
+
+    backlog: Backlog
+    limit: int
+    skip: int
+    """The number of jobs to skip because an earlier branch covers them."""
+    cursor: Cursor
+
+
+class ClaimRequest(NamedTuple):
+    """A request for up to `want` jobs, taken from the branches in order."""
+
+    want: int
+    branches: Sequence[Branch]
+    limited: LimitedTopic | None = None
+    """The only topic of the request, if it has limits."""
+
+
+class RoundRobin:
+    """The backlogs that a worker knows of. Within a priority, they take turns. Not thread-safe.
+
+    Each backlog is first offered an equal share of a request. The rest goes to those with more jobs, and then to the
+    next lower priority. So a busy topic cannot starve the others, and no slot stays empty.
+
+    Args:
+        topics: Topics to treat as having a backlog at every priority, until a claim shows otherwise.
+    """
+
+    def __init__(self, topics: Collection[str] = ()) -> None:
+        self._cursors: dict[Backlog, Cursor] = {}  # least recently served first
+        for topic in sorted(topics):
+            self.add(topic)
+
+    def add(self, topic: str) -> None:
+        """Treat *topic* as having a backlog at every priority, until a claim shows otherwise."""
+        self._cursors |= {Backlog(priority, topic): START for priority in PRIORITIES}
+
+    def remove(self, topic: str) -> None:
+        """Forget the backlogs of *topic*."""
+        self._cursors = {backlog: cursor for backlog, cursor in self._cursors.items() if backlog.topic != topic}
+
+    def update(self, found: Mapping[Backlog, Cursor], *, complete: bool) -> None:
+        """Add the backlogs that a search has *found*. If it was *complete*, forget all others."""
+        if complete:
+            self._cursors = {backlog: found[backlog] for backlog in self._cursors if backlog in found}
+        for backlog in sorted(found):
+            self._cursors[backlog] = min(found[backlog], self._cursors.get(backlog, found[backlog]))
+
+    def backlogs(self, excluded: Collection[str] = ()) -> list[Backlog]:
+        """Return the backlogs in the order in which to serve them, without those of the *excluded* topics."""
+        included = [backlog for backlog in self._cursors if backlog.topic not in excluded]
+        return sorted(included, key=attrgetter("priority"), reverse=True)
+
+    def request(
+        self, want: int, backlogs: Sequence[Backlog] | None = None, *, equal_shares: bool = False
+    ) -> ClaimRequest:
+        """Return a request for *want* jobs from *backlogs*, by default from all.
+
+        With *equal_shares*, what one backlog leaves of its share is not offered to the others.
+        """
+        branches: list[Branch] = []
+        for _, group in groupby(self.backlogs() if backlogs is None else backlogs, attrgetter("priority")):
+            peers = list(group)
+            share = math.ceil(want / len(peers))
+            branches += (Branch(each, share, 0, self._cursors[each]) for each in peers[: want + SPARE_TOPICS])
+            if len(peers) > want + SPARE_TOPICS:
+                break  # those that were left out come before any second job or lower priority
+            if share < want and not equal_shares:
+                branches += (Branch(each, want - share, share, self._cursors[each]) for each in peers)
+        return ClaimRequest(want, branches)
+
+    def record(self, request: ClaimRequest, claims: Sequence[Claim]) -> None:
+        """Forget the backlogs that *request* has emptied, and move the others that it served to the end."""
+        last_claims = {(claim.priority, claim.topic): claim for claim in claims}
+        emptied = _find_emptied(request, claims)
+        for backlog in dict.fromkeys(branch.backlog for branch in request.branches):
+            if backlog in emptied:
+                del self._cursors[backlog]
+            elif claim := last_claims.get(backlog):
+                cursor = self._cursors.pop(backlog)
+                self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
+
+
+def limited_request(topic: LimitedTopic, want: int) -> ClaimRequest:
+    """Return a request for *want* jobs of a *topic* with limits, at any priority."""
+    return RoundRobin([topic.name]).request(want)._replace(limited=topic)
+
+
+def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:
+    """Return the position of a job in the index. A timestamp in the year 1 may have been clamped."""
+    return (available_at, job_id) if available_at.year > 1 else START
+
+
+def _find_emptied(request: ClaimRequest, claims: Iterable[Claim]) -> set[Backlog]:
+    """Return the backlogs that gave fewer jobs than they were asked for."""
+    unassigned = Counter((claim.priority, claim.topic) for claim in claims)
+    wanted = request.want
+    emptied = set()
+    for branch in request.branches:
+        asked = min(branch.limit, wanted)
+        given = min(asked, unassigned[branch.backlog])
+        if given < asked:
+            emptied.add(branch.backlog)
+        unassigned[branch.backlog] -= given
+        wanted -= given
+    return emptied

@@ -1,0 +1,256 @@
+"""Reports job events to the log and the metrics. Payloads are never reported."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from datetime import timedelta
+from typing import Any, Final, TypeVar
+
+from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.config import KEY_LIMITS
+from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.errors import AttemptTimeout
+from sqlalchemy_brooq.models.outcomes import Outcome, OutcomeLabel
+from sqlalchemy_brooq.states import Event, JobState
+from sqlalchemy_brooq.telemetry.logs import job_fields
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.util.durations import format_duration
+from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.util.signatures import qualified_name
+from sqlalchemy_brooq.worker.store import ReapedJob
+
+T = TypeVar("T")
+
+LOG_LEVELS: Final = {
+    Event.CLAIMED: logging.DEBUG,
+    Event.DONE: logging.INFO,
+    Event.FAILED: logging.WARNING,
+    Event.DEAD: logging.ERROR,
+    Event.CANCELED: logging.INFO,
+    Event.REQUEUED: logging.INFO,
+}
+SUSPICIOUS_REQUEUES: Final = 3
+"""The number of requeues from which the log names a job."""
+
+
+class EventReporter:
+    """Reports the events of one worker. Each method is named after the event that it reports."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self._capped_topics: set[str] = set()
+        self._unkeyed_topics: set[str] = set()
+        self._changed_steps: set[tuple[str, str]] = set()
+        self._started: deque[str] = deque()
+        self._finished: deque[tuple[str, float]] = deque()
+
+    def claimed(self, claims: Sequence[Claim]) -> None:
+        """Report newly claimed jobs."""
+        for topic, count in Counter(claim.topic for claim in claims).items():
+            self._metrics.claimed.labels(topic).inc(count)
+        if log.isEnabledFor(LOG_LEVELS[Event.CLAIMED]):
+            for claim in claims:
+                _log_event(Event.CLAIMED, claim, claim.attempt)
+
+    def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
+        """Report written outcomes. Successes are counted per topic, which is faster."""
+        done = Event.DONE
+        for topic, count in Counter(claim.topic for claim, outcome in settled if outcome.event is done).items():
+            self._metrics.settled.labels(topic, OutcomeLabel.DONE).inc(count)
+        if not log.isEnabledFor(LOG_LEVELS[done]):
+            settled = [(claim, outcome) for claim, outcome in settled if outcome.event is not done]
+        for claim, outcome in settled:
+            if outcome.event is Event.REQUEUED:
+                self._metrics.requeued.labels(claim.topic, _requeue_reason(outcome)).inc()
+            elif outcome.event is not done:
+                self._metrics.settled.labels(claim.topic, outcome.label).inc()
+            duration = claim_state(claim).duration
+            _log_event(outcome.event, claim, claim.attempt, outcome.error, duration, note=_note(outcome))
+
+    def reaped(self, jobs: Sequence[ReapedJob]) -> None:
+        """Report jobs whose leases had expired."""
+        for job in jobs:
+            if job.state is JobState.DEAD:
+                self._metrics.settled.labels(job.topic, OutcomeLabel.DEAD).inc()
+                error = "the lease expired more often than max_requeues allows"
+                _log_event(Event.DEAD, job, job.attempts, error)
+        if counts := self._requeued([job for job in jobs if job.state is not JobState.DEAD], "lease_expired"):
+            by_topic = ", ".join(f"{topic} {count}" for topic, count in sorted(counts.items()))
+            workers = sorted({job.worker or "unknown" for job in jobs})
+            extra = {"event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
+            message = "reaper: requeued %d with an expired lease: %s; held by %s"
+            log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
+        for job in jobs:
+            if job.state is not JobState.DEAD and job.requeues >= SUSPICIOUS_REQUEUES:
+                extra = {"event": LogEvent.JOB_REQUEUED_OFTEN.value, **job_fields(job.id, job.topic, job.attempts)}
+                message = (
+                    "%s %s has lost its worker %d times, and may be killing it, for example by using too much memory;"
+                    " it is requeued until it reaches the max_requeues of its task, which is unlimited by default"
+                )
+                log.warning(message, job.topic, job.id, job.requeues, extra=extra)
+
+    def canceled(self, job: ReapedJob, error: str | None) -> None:
+        """Report a waiting job that was canceled, because it has expired or a parent has failed."""
+        self._metrics.settled.labels(job.topic, OutcomeLabel.CANCELED).inc()
+        _log_event(Event.CANCELED, job, job.attempts, error)
+
+    def released(self, jobs: Sequence[ReapedJob]) -> None:
+        """Report jobs that were requeued because the response to their claim was lost."""
+        for topic, count in self._requeued(jobs, "response_lost").items():
+            extra = {"event": LogEvent.RESPONSE_LOST.value, "topic": topic, "count": count}
+            log.warning("%s: requeued %d after the response to a claim was lost", topic, count, extra=extra)
+
+    def lost(self, claim: Claim) -> None:
+        """Report a claim that no longer holds its job."""
+        self._metrics.settled.labels(claim.topic, OutcomeLabel.LOST).inc()
+        message = "lease lost: %s: the job was canceled, its lease expired, or its row was modified"
+        log_attempt(logging.WARNING, LogEvent.LEASE_LOST, claim, message)
+
+    def raised(self, claim: Claim, error: BaseException, trace: str) -> None:
+        """Report an unexpected exception. *trace* comes from `format_traceback`."""
+        log_attempt(logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s raised", error=error, traceback=trace)
+
+    def result_dropped(self, claim: Claim, error: BaseException) -> None:
+        """Report a return value that cannot be stored."""
+        message = "%s succeeded, but its result could not be stored: %s"
+        log_attempt(logging.ERROR, LogEvent.RESULT_DROPPED, claim, message, format_error(error), error=error)
+
+    def delay_capped(self, claim: Claim, delay: timedelta, cap: timedelta) -> None:
+        """Report a `RetryLater` delay above ``backoff_max``, once per topic."""
+        if claim.topic not in self._capped_topics:
+            self._capped_topics.add(claim.topic)
+            message = (
+                "%s: RetryLater(%s) was capped at the backoff_max of %s;"
+                " increase backoff_max, or raise Snooze to wait longer without using an attempt"
+            )
+            log_attempt(logging.WARNING, LogEvent.DELAY_CAPPED, claim, message, *map(format_duration, (delay, cap)))
+
+    def hold_ignored(self, claim: Claim) -> None:
+        """Report a hold on a key of a topic that is not claimed by key, once per topic."""
+        if claim.topic not in self._unkeyed_topics:
+            self._unkeyed_topics.add(claim.topic)
+            message = "%s: Snooze(hold='key') delays only this job, because the topic has none of %s; add one"
+            log_attempt(logging.WARNING, LogEvent.HOLD_IGNORED, claim, message, ", ".join(KEY_LIMITS))
+
+    def step_changed(self, claim: Claim, name: str, function: Callable[..., Any], problem: str) -> None:
+        """Report a step that does not return what its function has returned, once per topic and function."""
+        source = claim.topic, qualified_name(function)
+        if source not in self._changed_steps:
+            self._changed_steps.add(source)
+            message = "%s: step %r (%s) %s"
+            log_attempt(logging.WARNING, LogEvent.STEP_RESULT_CHANGED, claim, message, name, source[1], problem)
+
+    def timed_out(self, claim: Claim, function: Callable[..., Any], cause: AttemptTimeout) -> None:
+        """Report a handler that has reached its ``attempt_timeout``."""
+        message = '%s: %s; to allow more time, set a longer limit on %s, such as attempt_timeout="1h"'
+        log_attempt(logging.WARNING, LogEvent.ATTEMPT_TIMED_OUT, claim, message, cause, qualified_name(function))
+
+    def hung(self, claim: Claim, seconds: float, *, is_ignored: bool) -> None:
+        """Report a handler that is still running *seconds* after its interruption."""
+        self._metrics.hung.labels(claim.topic).inc()
+        message = "hung: %s is still running %.1f s after its interruption and occupies a slot; its result %s"
+        result = "will be ignored" if is_ignored else "is accepted until its max_execution_timeout"
+        log_attempt(logging.ERROR, LogEvent.HANDLER_HUNG, claim, message, seconds, result)
+
+    def abandoned(self, claim: Claim, delay: timedelta | None) -> None:
+        """Report a handler that the stopping worker no longer waits for, and whose job is released after *delay*."""
+        when = "when its lease expires" if delay is None else f"in {delay.total_seconds():.0f} s, after the exit"
+        message = (
+            "%s ignored the shutdown and was abandoned; the job will run again %s."
+            " To stop in time, call claim.check() regularly, or set a longer shutdown_grace"
+        )
+        log_attempt(logging.ERROR, LogEvent.HANDLER_ABANDONED, claim, message, when)
+
+    def handler_started(self, claim: Claim) -> None:
+        """Record the start of a handler for the next `flush`."""
+        self._started.append(claim.topic)
+
+    def handler_finished(self, claim: Claim, seconds: float) -> None:
+        """Record the duration of a handler for the next `flush`."""
+        self._finished.append((claim.topic, seconds))
+
+    def flush(self) -> None:
+        """Update the handler metrics. Doing this once per batch saves taking several locks per job."""
+        # Drain the finished handlers first, so that the gauge never goes negative.
+        finished = list(_drain(self._finished))
+        busy = Counter(_drain(self._started))
+        durations = {topic: self._metrics.durations.labels(topic) for topic in dict(finished)}
+        for topic, seconds in finished:
+            durations[topic].observe(seconds)
+            busy[topic] -= 1
+        for topic, change in busy.items():
+            if change:
+                self._metrics.busy.labels(topic).inc(change)
+
+    def _requeued(self, jobs: Sequence[ReapedJob], reason: str) -> Counter[str]:
+        for job in jobs:
+            self._metrics.requeued.labels(job.topic, reason).inc()
+            _log_event(Event.REQUEUED, job, job.attempts)
+        return Counter(job.topic for job in jobs)
+
+
+def _note(outcome: Outcome) -> str | None:
+    if outcome.hold and outcome.delay is not None:
+        return f"holds its {outcome.hold} for {format_duration(outcome.delay)}"
+    return "committed a batch" if outcome.next_batch else None
+
+
+def _requeue_reason(outcome: Outcome) -> str:
+    if outcome.next_batch:
+        return "batch"
+    if outcome.returned:
+        return "prefetched"
+    return "shutdown" if outcome.delay is None or outcome.abandoned else "snoozed"
+
+
+def claim_fields(claim: Claim) -> dict[str, object]:
+    """Return the ``extra`` fields of a log record about *claim*."""
+    return job_fields(claim.id, claim.topic, claim.attempt)
+
+
+def log_attempt(
+    level: int,
+    event: LogEvent,
+    claim: Claim,
+    message: str,
+    *args: object,
+    error: BaseException | None = None,
+    **extra: str,
+) -> None:
+    """Log an event of an attempt. The first placeholder of *message* receives the topic, job ID and attempt number."""
+    subject = f"{claim.topic} {claim.id} attempt {claim.attempt}"
+    log.log(
+        level, message, subject, *args, exc_info=error, extra={"event": event.value, **claim_fields(claim), **extra}
+    )
+
+
+def _log_event(
+    event: Event,
+    job: Claim | ReapedJob,
+    attempt: int,
+    error: str | None = None,
+    duration: float | None = None,
+    *,
+    note: str | None = None,
+) -> None:
+    level = LOG_LEVELS[event]
+    if not log.isEnabledFor(level):
+        return
+    extra = {"event": event.value, **job_fields(job.id, job.topic, attempt)}
+    suffix = f" {note}" if note else ""
+    if duration is not None:
+        extra["duration"] = round(duration, 6)
+        suffix += f" in {duration:.3f}s"
+    if error:
+        extra["error"] = error
+        suffix += f": {error}"
+    log.log(level, "%s: %s %s attempt %d%s", event, job.topic, job.id, attempt, suffix, extra=extra)
+
+
+def _drain(items: deque[T]) -> Iterator[T]:
+    with contextlib.suppress(IndexError):  # another thread took the last item
+        while items:
+            yield items.popleft()

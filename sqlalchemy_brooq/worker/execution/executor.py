@@ -1,0 +1,485 @@
+"""Assigns attempts to slots. Sync handlers run in threads, async handlers as tasks in an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from itertools import takewhile
+from typing import Final
+
+from sqlalchemy_brooq.errors import Shutdown
+from sqlalchemy_brooq.models.outcomes import RELEASED, RETURNED
+from sqlalchemy_brooq.util.compat import NativeQueue
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.util.platforms import resident_memory
+from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Stage
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, HandlerTask
+from sqlalchemy_brooq.worker.execution.runner import Runner
+
+SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
+LINGER_STEPS: Final = (0.002, 0.004, 0.008, 0.016)
+"""Seconds between the checks of `Executor.linger`."""
+MIN_LINGER_RUN_TIME: Final = 0.0005
+"""Seconds. Quicker handlers finish many jobs during one statement, so their batches are large without lingering."""
+BUSY_CPU_SHARE: Final = 0.6
+"""The share of one core above which the process counts as busy."""
+
+StartTask = Callable[[asyncio.AbstractEventLoop], asyncio.Task[None]]
+
+_current_worker: Final = contextvars.ContextVar("brooq_worker", default="")
+
+
+class Executor:
+    """Runs attempts in free slots, in the order of submission.
+
+    Args:
+        tracker: The worker's attempts.
+        runner: Runs a single attempt.
+        loop: The event loop for async handlers.
+        slots: Maximum number of concurrent handlers.
+        prefetch: Decides how many attempts may wait for a slot. By default, none may.
+        max_memory: Resident memory of the process, in bytes, above which no further attempt starts.
+    """
+
+    def __init__(
+        self,
+        tracker: AttemptTracker,
+        runner: Runner,
+        loop: HandlerLoop,
+        slots: int,
+        prefetch: Prefetch | None = None,
+        max_memory: int | None = None,
+    ) -> None:
+        self._tracker = tracker
+        self._reporter = tracker.reporter
+        self._runner = runner
+        self._loop = loop
+        self.slots = slots
+        self.prefetch = prefetch or Prefetch()
+        self._max_memory = max_memory
+        self._threads = DaemonThreadPool("handler")
+        # Each attempt gets a copy of the context in which the queue was started.
+        self._context = contextvars.copy_context()
+        self._context.run(_current_worker.set, tracker.worker)
+        self._condition = threading.Condition()
+        self._waiting: deque[Attempt] = deque()
+        self._running: dict[Attempt, None] = {}
+        # Async attempts that have a slot, but that the event loop has not reached. Whoever pops one takes care of it.
+        self._unstarted: dict[Attempt, bool] = {}
+        self._holding: list[Attempt] = []  # their outcomes hold a topic, and may not be written yet
+        self._admitting = True
+        self._halted = False
+        self._forced = False
+        self._should_linger = False
+        self._loop_failed = False
+        self._waits_for_given_up = True
+        self._closed = False
+        self.quota = sys.maxsize
+        """How many more attempts may be submitted in total."""
+        self.exceeded_memory: int | None = None
+        """The resident memory in bytes, once it has exceeded *max_memory*."""
+
+    def start(self) -> None:
+        """Start the event loop. Threads are started on demand."""
+        self._loop.start()
+
+    @property
+    def healthy(self) -> bool:
+        """Whether all handlers can still run."""
+        return not (self._halted or self._loop_failed) and self._loop.alive
+
+    def free(self, prefetch: int = 0) -> int:
+        """Return how many more attempts can be submitted, if *prefetch* of them may wait for a slot."""
+        with self._condition:
+            free = min(self.slots + prefetch - len(self._running) - len(self._waiting), max(self.quota, 0))
+            return free if self._admitting and self.healthy else 0
+
+    def limit_total(self, attempts: int) -> None:
+        """Accept at most this many *attempts*, including those submitted so far. Call this only once."""
+        with self._condition:
+            self.quota -= sys.maxsize - attempts
+
+    def count(self, topic: str) -> int:
+        """Return how many attempts of *topic* occupy a slot or wait for one."""
+        with self._condition:
+            return sum(attempt.handler.topic == topic for attempt in (*self._running, *self._waiting))
+
+    def held_topics(self) -> set[str]:
+        """Return the topics that an outcome holds which has not been written yet, so that claims do not see it."""
+        with self._condition:
+            self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
+            return {attempt.handler.topic for attempt in self._holding}
+
+    def running(self) -> list[Attempt]:
+        """Return the attempts whose handlers are running, including those that were given up."""
+        with self._condition:
+            return list(self._running)
+
+    def started(self) -> list[Attempt]:
+        """Like `running`, without the attempts that wait for the event loop."""
+        return [attempt for attempt in self.running() if attempt not in self._unstarted]
+
+    def submit(self, attempts: Sequence[Attempt]) -> None:
+        """Run newly claimed attempts as soon as slots are free, or return those that must not wait or start."""
+        now = time.monotonic()
+        for attempt in attempts:
+            attempt.submitted_at = now
+            self.prefetch.observe(attempt)
+        with self._condition:
+            accepted = self._accept(attempts)
+            self.quota -= len(accepted)
+            self._waiting.extend(accepted)
+            admitted = self._admit()
+        for attempt in attempts[len(accepted) :]:
+            self._tracker.release(attempt, RETURNED)
+        self._launch(admitted)
+
+    def linger(self) -> None:
+        """Wait briefly for the running handlers while they keep the CPU busy, so that the next batch is larger.
+
+        More handlers would only compete for the GIL. Transactional handlers finish one by one, as do all that take
+        about as long as a statement. They would cause a statement for every few jobs.
+        """
+        if not self._should_linger:
+            return
+        started_at, cpu_time = time.monotonic(), time.process_time()
+        with self._condition:
+            for step in LINGER_STEPS:
+                is_idle = self._condition.wait_for(lambda: not self._running, step)
+                if is_idle or time.process_time() - cpu_time < BUSY_CPU_SHARE * (time.monotonic() - started_at):
+                    return
+
+    def run_inline(self, attempt: Attempt) -> StartTask | None:
+        """Run a started attempt without a slot, for the test helpers.
+
+        A sync handler runs in the calling thread. For an async handler, return a function that starts its task.
+        """
+        self._reporter.handler_started(attempt.claim)
+        if attempt.handler.is_async:
+            self._unstarted[attempt] = True
+            return partial(self._start_task, attempt)
+        self._run_sync(attempt)
+        return None
+
+    def stop_admitting(self) -> None:
+        """Start no more attempts. They keep waiting until `requeue_waiting` is called."""
+        with self._condition:
+            self._admitting = False
+
+    def halt(self, cause: Shutdown) -> None:
+        """Call no further handler, not even of an attempt that has a slot, and requeue the jobs. Running ones go on."""
+        with self._condition:
+            self._admitting, self._halted = False, True
+        self.requeue_waiting()
+        for attempt in self.running():
+            if attempt.give_up_if_connecting(cause):
+                self._tracker.settle(attempt, RELEASED)
+
+    def prepare_for_kill(self) -> None:
+        """Start no more attempts, and let `drain` ignore handlers whose outcome was decided without them."""
+        with self._condition:
+            self._admitting = self._waits_for_given_up = False
+
+    def requeue_waiting(self) -> None:
+        """Requeue the attempts that are waiting for a slot."""
+        with self._condition:
+            waiting = list(self._waiting)
+            self._waiting.clear()
+        for attempt in waiting:
+            self._tracker.release(attempt)
+
+    def return_overdue(self, now: float) -> None:
+        """Requeue the attempts that have waited too long for a slot, so that another worker can run them."""
+        overdue = []
+        with self._condition:
+            while self._waiting and now - self._waiting[0].submitted_at >= self.prefetch.max_wait:
+                overdue.append(self._waiting.popleft())
+            self.quota += len(overdue)
+        for attempt in overdue:
+            self._tracker.release(attempt, RETURNED)
+
+    def return_waiting(self, topics: Collection[str]) -> None:
+        """Requeue the attempts of *topics* that are waiting for a slot, without losing their place."""
+        with self._condition:
+            returned = [attempt for attempt in self._waiting if attempt.handler.topic in topics]
+            self._waiting = deque(attempt for attempt in self._waiting if attempt.handler.topic not in topics)
+            self.quota += len(returned)
+        for attempt in returned:
+            self._tracker.release(attempt, RETURNED)
+
+    def requeue_unstarted(self) -> None:
+        """Requeue the async attempts whose handlers have not started, and free their slots."""
+        with self._condition:
+            waiting = [attempt for attempt in self._waiting if attempt.handler.is_async]
+            self._waiting = deque(attempt for attempt in self._waiting if not attempt.handler.is_async)
+        for attempt in waiting:
+            self._tracker.release(attempt)
+        self._requeue_if_unstarted(list(self._unstarted))
+
+    def interrupt(self) -> None:
+        """Interrupt all running handlers with `Shutdown`, and requeue the jobs of those that have not started."""
+        self.requeue_unstarted()
+        for attempt in self.running():
+            cause = Shutdown(SHUTDOWN_MESSAGE)
+            if attempt.give_up_if_connecting(cause):
+                self._tracker.settle(attempt, RELEASED)
+            else:
+                attempt.interrupt(cause)
+
+    def drain(self, grace: float, timeout: float) -> None:
+        """Wait up to *grace* seconds for the handlers, interrupt the rest, and wait up to *timeout* seconds more.
+
+        A ``KeyboardInterrupt`` cuts the grace period short and is re-raised afterwards.
+        """
+        try:
+            with self._condition:
+                self._condition.wait_for(lambda: self._forced or self._is_drained(), grace)
+        finally:
+            self.interrupt()
+            with self._condition:
+                self._condition.wait_for(self._is_drained, timeout)
+
+    def force_stop(self) -> None:
+        """Cut the grace period of `drain` short."""
+        with self._condition:
+            self._forced = True
+            self._condition.notify_all()
+
+    def close(self, timeout: float) -> None:
+        """Stop the threads and the event loop, waiting up to *timeout* seconds for each."""
+        self._closed = True
+        self._threads.close(timeout)
+        self._loop.close(timeout)
+
+    def _is_drained(self) -> bool:
+        return all(
+            attempt.given_up and (attempt.connecting or not self._waits_for_given_up) for attempt in self._running
+        )
+
+    def _accept(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
+        """Return the first of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
+        if self._halted:
+            return ()
+        if held := self.held_topics():  # the claim was sent before these holds
+            attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
+        if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
+            return attempts
+        # Even one that could have a slot is returned: it might kill the process before the others are written back.
+        return list(takewhile(self.prefetch.may_wait, attempts))
+
+    def _admit(self) -> list[Attempt]:
+        """Move waiting attempts into free slots and return them. The caller holds the lock."""
+        admitted: list[Attempt] = []
+        while self._admitting and self._waiting and len(self._running) < self.slots:
+            attempt = self._waiting.popleft()
+            if attempt.start():
+                self._running[attempt] = None
+                self._reporter.handler_started(attempt.claim)
+                admitted.append(attempt)
+            elif time.monotonic() < attempt.start_by:  # the watchdog cancels an expired job
+                self._tracker.release(attempt)  # a late renewal could otherwise keep it claimed forever
+        return admitted
+
+    def _launch(self, attempts: Sequence[Attempt]) -> None:
+        if not attempts:
+            return
+        async_attempts = [attempt for attempt in attempts if attempt.handler.is_async]
+        sync_attempts = [attempt for attempt in attempts if not attempt.handler.is_async]
+        if async_attempts:
+            self._unstarted.update(dict.fromkeys(async_attempts, True))
+            try:
+                self._loop.call(partial(self._start_tasks, async_attempts))
+            except RuntimeError as error:
+                if not self._loop_failed:
+                    log.exception("the handlers' event loop is unavailable (%s); no more jobs will be claimed", error)
+                self._loop_failed = True
+                self._requeue_if_unstarted(async_attempts)
+        for index, attempt in enumerate(sync_attempts):
+            try:
+                self._threads.submit(partial(self._run_launched, attempt))
+            except RuntimeError:
+                self._requeue(sync_attempts[index:])
+                raise
+
+    def _requeue_if_unstarted(self, attempts: Sequence[Attempt]) -> None:
+        self._requeue([attempt for attempt in attempts if self._unstarted.pop(attempt, False)])
+
+    def _requeue(self, attempts: Sequence[Attempt]) -> None:
+        """Release attempts that could not be launched, and the waiting ones that would fail the same way."""
+        pending = deque(attempts)
+        while pending:  # not recursive, because thousands may be waiting
+            attempt = pending.popleft()
+            self._tracker.release(attempt)
+            for successor in self._free_slot(attempt):
+                if successor.handler.is_async == attempt.handler.is_async:
+                    pending.append(successor)
+                else:
+                    self._launch([successor])
+
+    def _free_slot(self, attempt: Attempt) -> list[Attempt]:
+        """Free the slot of *attempt* and return the attempts admitted in its place."""
+        seconds = time.monotonic() - attempt.started_at
+        self._reporter.handler_finished(attempt.claim, seconds)
+        if attempt.outcome is not RELEASED:  # its handler may not have run
+            self.prefetch.record(attempt, seconds)
+        if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
+            # The runner itself has failed. Without an outcome, the lease would be renewed forever.
+            attempt.conclude()
+            self._tracker.fail(attempt, RuntimeError("internal error while recording the outcome; see the log"))
+        if attempt.outcome is not None and attempt.outcome.hold == "topic":
+            self._hold_topic(attempt)
+        self._check_memory()
+        with self._condition:
+            self._running.pop(attempt, None)
+            is_prefetching = seconds >= MIN_LINGER_RUN_TIME and bool(self._waiting)
+            self._should_linger = is_prefetching or attempt.handler.options.transactional
+            admitted = self._admit() if self._waiting else []
+            idle = not self._running
+            if idle or not self._admitting:
+                self._condition.notify_all()
+        if self._closed:  # no dispatcher is left to update the metrics
+            self._reporter.flush()
+        elif idle or attempt.stage is Stage.FINISHED:  # otherwise its outcome has woken the dispatcher
+            self._tracker.outcomes.wake_dispatcher()
+        return admitted
+
+    def _hold_topic(self, attempt: Attempt) -> None:
+        with self._condition:
+            self._holding.append(attempt)
+        self.prefetch.end_streak()
+        self.return_waiting([attempt.handler.topic])
+
+    def _check_memory(self) -> None:
+        # A timer would miss a quick succession of jobs, and would replace processes that have run none.
+        if not self._max_memory:
+            return
+        with contextlib.suppress(OSError):  # a handler may have used up the file descriptors
+            if (used := resident_memory()) > self._max_memory:
+                self.exceeded_memory = used
+                self.stop_admitting()
+
+    def _finish(self, attempt: Attempt) -> None:
+        self._launch(self._free_slot(attempt))
+
+    def _release_if_too_late(self, attempt: Attempt) -> bool:
+        """Free the slot of an attempt that must no longer start, now that a thread or the event loop has reached it."""
+        is_too_late = self._halted or attempt.given_up or time.monotonic() >= attempt.lease_end
+        if is_too_late:
+            self._tracker.release(attempt)
+            self._finish(attempt)
+        return is_too_late
+
+    def _run_launched(self, attempt: Attempt) -> None:
+        if not self._release_if_too_late(attempt):
+            self._run_sync(attempt)
+
+    def _run_sync(self, attempt: Attempt | None) -> None:
+        """Run *attempt*, then its successors in the same slot, which is faster than switching threads."""
+        while attempt is not None:
+            try:
+                self._context.copy().run(self._runner.run_sync, attempt)
+            except BaseException:
+                self._finish(attempt)
+                raise
+            attempt = self._take_successor(self._free_slot(attempt))
+
+    def _take_successor(self, admitted: list[Attempt]) -> Attempt | None:
+        """Return the first attempt if it can run in this thread, and launch the others."""
+        successor = admitted.pop(0) if admitted and not admitted[0].handler.is_async else None
+        self._launch(admitted)
+        return successor
+
+    def _start_tasks(self, attempts: Sequence[Attempt], loop: asyncio.AbstractEventLoop) -> None:
+        for attempt in attempts:
+            self._start_task(attempt, loop)
+
+    def _start_task(self, attempt: Attempt, loop: asyncio.AbstractEventLoop) -> asyncio.Task[None]:
+        on_loop_shutdown = partial(self._on_loop_shutdown, attempt)
+        task = HandlerTask(self._run_async(attempt), loop, self._context.copy(), on_loop_shutdown)
+        attempt.attach_task(task)
+        return task
+
+    async def _run_async(self, attempt: Attempt) -> None:
+        attempt.started_at = time.monotonic()  # waiting for the loop does not count towards the timeouts
+        if self._unstarted.pop(attempt, False) and not self._release_if_too_late(attempt):
+            await self._runner.run_async(attempt, self._finish)
+        else:
+            attempt.detach_task()
+
+    def _on_loop_shutdown(self, attempt: Attempt) -> None:
+        """Treat the imminent cancellation of the attempt's task like a worker shutdown."""
+        self._loop.closing = True
+        attempt.detach_task()  # a second cancellation would interrupt the handler's cleanup
+        attempt.interrupt(Shutdown("the application has stopped the handlers' event loop"))
+
+
+class DaemonThreadPool:
+    """A thread pool that grows on demand and does not keep the process alive.
+
+    ``ThreadPoolExecutor`` is not suitable: Python joins its threads at exit, and a handler may never return.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lock = threading.Lock()
+        self._queue: NativeQueue[Callable[[], object] | None] = NativeQueue()
+        self._threads: list[threading.Thread] = []
+        self._busy = 0
+        self._limit_logged = False
+
+    def submit(self, function: Callable[[], object]) -> None:
+        """Run *function* in an idle or new thread. At the system's thread limit, it waits for an idle one.
+
+        Raises:
+            RuntimeError: Not even one thread could be started.
+        """
+        with self._lock:
+            if self._busy >= len(self._threads):
+                self._add_thread()
+            self._busy += 1
+        self._queue.put(function)
+
+    def close(self, timeout: float) -> None:
+        """Stop all threads, waiting up to *timeout* seconds."""
+        with self._lock:
+            threads, self._threads = self._threads, []
+        for _ in threads:
+            self._queue.put(None)
+        deadline = time.monotonic() + timeout
+        for thread in threads:
+            thread.join(max(0.0, deadline - time.monotonic()))
+
+    def _add_thread(self) -> None:
+        thread = threading.Thread(target=self._run, name=f"brooq-{self._name}-{len(self._threads)}", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError as error:
+            if not self._threads:
+                raise
+            if not self._limit_logged:
+                self._limit_logged = True
+                log.exception("handler threads are limited to %d (%s); jobs will wait", len(self._threads), error)
+        else:
+            self._threads.append(thread)
+
+    def _run(self) -> None:
+        while (function := self._queue.get()) is not None:
+            try:
+                function()
+            except BaseException:  # noqa: BLE001 - keep the thread alive
+                log.exception("unhandled error in thread %s", threading.current_thread().name)
+            with self._lock:
+                self._busy -= 1
+
+
+def in_handler_of(worker: str) -> bool:
+    """Return whether the caller is running inside a handler of *worker*."""
+    return _current_worker.get() == worker

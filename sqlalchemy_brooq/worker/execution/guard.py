@@ -1,0 +1,319 @@
+"""Keeps a handler from ending the transaction that settles its job, and from writing outside of that transaction."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event, select
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.orm import Session, SessionTransaction
+
+from sqlalchemy_brooq.db.connection import (
+    READ_COMMITTED,
+    Guard,
+    SocketHandle,
+    check_out,
+    mark_transaction,
+)
+from sqlalchemy_brooq.db.errors import (
+    IN_FAILED_TRANSACTION,
+    format_error,
+    sqlstate,
+    standard_errors,
+)
+from sqlalchemy_brooq.db.sql.catalog import has_written
+from sqlalchemy_brooq.db.sql.common import has_mark
+from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse
+from sqlalchemy_brooq.models import BIND_ARGUMENTS
+from sqlalchemy_brooq.producer.orm.session import expect_discard
+from sqlalchemy_brooq.util.compat import is_flushing
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.execution.eventloop import running_loop
+
+_ON_BEGIN: Final = "_brooq_on_begin"
+"""The attribute of a guarded session that holds its ``after_begin`` callback."""
+_HAS_MARK: Final = select(has_mark())
+_MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
+_ENDED_MESSAGE: Final = f"the transaction was ended by SQL or the driver, and its writes may remain; {_MISUSE_MESSAGE}"
+_OTHER_BIND_MESSAGE: Final = (
+    "a write to a second bind (database {!r}) cannot commit atomically with the job;"
+    " use a session_factory with twophase=True, or commit it in a separate session"
+)
+
+
+class GuardedSession:
+    """A session whose transaction application code may use, but not end. Its other binds are read-only.
+
+    Before SQLAlchemy ends a transaction, a connection event fires, whose listener raises `TransactionMisused`. SQL text
+    and the driver fire no such event, so they are detected afterwards: the transaction is marked before its first
+    statement, and must still have that mark when the outcome is written.
+    """
+
+    connection: Connection
+
+    def __init__(self, session: Session) -> None:
+        self.session = session
+        self._transaction: Transaction | None = None
+        self._socket: SocketHandle | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._checked_out: Connection | None = None
+        self._state_unknown = False
+        self._misuse: str | None = None
+        self._misuse_repeats = False
+        self._has_begun = False
+        self.is_marked = False
+        self._other_binds: dict[Connection, _ReadOnlyBind] = {}
+
+    def begin(self, watch_ping: Guard) -> None:
+        """Begin a transaction on the bind of the ``job`` table.
+
+        It uses READ COMMITTED: at a stricter level, a lease renewal would make writing the outcome fail.
+        """
+        arguments: dict[str, Any] = dict(BIND_ARGUMENTS)
+        if not self.session.in_transaction():
+            self.session.begin()  # for a sessionmaker with autobegin=False
+            if isinstance(bind := self.session.get_bind(**arguments), Engine):
+                # The session then uses this connection whenever it needs one from that engine.
+                arguments["bind"] = self._checked_out = check_out(bind, watch_ping)
+        self.connection = self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED})
+        self._driver_connection: Any = self.connection.connection.driver_connection
+        self._socket = SocketHandle(self._driver_connection)
+        self._loop = running_loop()
+        self._session_transaction = self.session.get_transaction()
+        self._transaction = self.connection.get_transaction()
+
+    @contextlib.contextmanager
+    def guard(self) -> Iterator[None]:
+        """Prevent the enclosed code from ending the transaction.
+
+        Raises:
+            TransactionMisused: The code tried to end it, or suppressed an error that made it unusable.
+        """
+        listeners: dict[str, Any] = {"before_cursor_execute": self._on_statement}
+        if isinstance(self._transaction, TwoPhaseTransaction):
+            listeners["prepare_twophase"] = listeners["commit_twophase"] = self._on_end
+            listeners["rollback_twophase"] = self._on_rollback
+        else:
+            listeners.update(commit=self._on_end, rollback=self._on_rollback)
+            vars(self.session)[_ON_BEGIN] = self._on_begin
+        vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
+        vars(self.session)["begin"] = self._begin_again
+        for name, listener in listeners.items():
+            event.listen(self.connection, name, listener)
+        try:
+            yield
+        except Exception as error:
+            if self._misuse_repeats:  # the application may have suppressed that error, and run into another one
+                mark_misuse(error)
+            raise
+        finally:
+            for name, listener in listeners.items():
+                event.remove(self.connection, name, listener)
+        self._check_intact()
+
+    def open(self) -> None:
+        """Open and mark the transaction before its first statement, and check before later ones that it is still open.
+
+        Opening it earlier would make a handler's other work count as time idle in a transaction. From now on, `abort`
+        or the death of the process releases the transaction's locks even during a statement.
+        """
+        if self._has_begun:
+            if _is_idle(self._driver_connection):
+                self._reject(_ENDED_MESSAGE)
+            return
+        try:
+            self.is_marked = mark_transaction(self.connection)
+        except BaseException:
+            self._state_unknown = True
+            raise
+        self._has_begun = self.is_marked or not _is_idle(self._driver_connection)
+
+    def check_not_ended(self) -> None:
+        """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
+        if not self._has_begun or self._state_unknown or self.connection.invalidated:
+            return
+        if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
+            return
+        if _is_idle(self._driver_connection):
+            self._reject(_ENDED_MESSAGE)
+        if self.is_marked and _query(self.connection, _HAS_MARK) is False:
+            self._reject(f"{_ENDED_MESSAGE}. RESET ALL also causes this error: reset settings by name")
+
+    def check_other_binds(self) -> None:
+        """Raise `TransactionMisused` if the application has written to another bind, or tried to."""
+        for bind in self._other_binds.values():
+            if bind.has_written():
+                self._reject(bind.message)
+
+    def commit(self) -> None:
+        """Commit the transaction."""
+        try:
+            self._release_other_binds()
+            self.session.commit()
+        except BaseException:
+            self._state_unknown = True
+            raise
+
+    def close(self) -> None:
+        """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
+        for name in (_ON_BEGIN, "connection", "begin"):
+            vars(self.session).pop(name, None)
+        expect_discard(self.session)  # the attempt reports why it has not committed
+        try:
+            self._release_other_binds()
+            if self._state_unknown:
+                self.session.invalidate()
+            else:
+                self.session.close()
+        except Exception as error:  # noqa: BLE001 - the server rolls back, so the outcome is unaffected
+            log.warning("could not close a session; discarding its connection: %s", format_error(error))
+            self._state_unknown = True
+        finally:
+            if self._socket is not None:
+                self._socket.close()
+        if self._state_unknown and self._transaction is not None and not self.connection.closed:
+            with contextlib.suppress(Exception):
+                self.connection.invalidate()
+            with contextlib.suppress(Exception):
+                self.connection.close()
+        if self._checked_out is not None:
+            with contextlib.suppress(Exception):
+                self._checked_out.close()
+
+    def abort(self) -> None:
+        """Break the connection to an unresponsive server. May be called from any thread."""
+        self._state_unknown = True  # closing the session may not contact the server, and would not notice
+        if self._loop is not None and hasattr(self._driver_connection, "terminate"):  # asyncpg has no fileno()
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._driver_connection.terminate)
+        elif self._socket is not None:
+            self._socket.abort()
+
+    def _release_other_binds(self) -> None:
+        while self._other_binds:
+            self._other_binds.popitem()[1].release()
+
+    def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
+        """Wrap ``Session.connection``, which leads to the driver, whose statements fire no event."""
+        connection = type(self.session).connection(self.session, *args, **kwargs)
+        if connection is self.connection and not self._has_begun:
+            self.open()
+        return connection
+
+    def _begin_again(self, nested: bool = False) -> SessionTransaction:
+        """Wrap ``Session.begin``, which fails in every attempt unless it creates a savepoint."""
+        try:
+            return type(self.session).begin(self.session, nested=nested)
+        except InvalidRequestError as error:
+            mark_misuse(error, repeats=not nested)
+            raise
+
+    def _check_intact(self) -> None:
+        if self._misuse is not None:  # the application suppressed the error
+            self._reject(self._misuse)
+        unchanged = self.session.get_transaction() is self._session_transaction
+        if unchanged and not self.session.is_active:
+            raise TransactionMisused("a flush failed and rolled back the transaction; use begin_nested() to recover")
+        active = self._transaction is not None and self._transaction.is_active
+        if not (unchanged and active and self.connection.get_transaction() is self._transaction):
+            self._state_unknown = True
+            raise TransactionMisused(_MISUSE_MESSAGE)
+        if self.connection.invalidated:
+            raise TransactionMisused("the connection was invalidated and its transaction was lost")
+
+    def _on_rollback(self, *_: Any) -> None:
+        if not is_flushing(self.session):  # a failed flush rolls back and raises its own error
+            # The worker cannot see whether an async handler is reacting to an exception, which is likely.
+            self._reject(_MISUSE_MESSAGE, repeats=self._loop is None)
+
+    def _on_end(self, *_: Any) -> None:
+        self._reject(_MISUSE_MESSAGE)
+
+    def _on_statement(self, *_: Any) -> None:
+        self.open()
+
+    def _on_begin(self, connection: Connection) -> None:
+        if connection is not self.connection and connection not in self._other_binds:
+            self._other_binds[connection] = _ReadOnlyBind(connection, self._reject)
+
+    def _reject(self, message: str, *, repeats: bool = True) -> None:
+        self._state_unknown = True
+        if self._misuse is None:
+            # After ``except OperationalError: session.rollback()``, the next attempt may well succeed.
+            # A failed flush has ended the transaction by itself.
+            follows_error = sys.exception() is not None or self.connection.get_transaction() is not self._transaction
+            self._misuse, self._misuse_repeats = message, repeats and not follows_error
+        raise mark_misuse(TransactionMisused(self._misuse), repeats=self._misuse_repeats)
+
+
+class _ReadOnlyBind:
+    """Calls *reject* with a message if a guarded session writes to a second *connection*.
+
+    SQLAlchemy knows in advance which of its own statements write. SQL text is judged afterwards by its row count,
+    and PostgreSQL is asked before the commit.
+    """
+
+    def __init__(self, connection: Connection, reject: Callable[[str], None]) -> None:
+        self.message = _OTHER_BIND_MESSAGE.format(connection.engine.url.database)
+        self._connection = connection
+        self._reject = reject
+        # With the test helpers, it shares a transaction that already has writes.
+        self._can_ask_server = connection.dialect.name == "postgresql" and not _query(connection, has_written())
+        self._driver_connection = connection.connection.driver_connection
+        self._in_transaction = self._can_ask_server and not _is_idle(self._driver_connection)
+        event.listen(connection, "commit", self._before_commit)
+        event.listen(connection, "before_cursor_execute", self._before_statement)
+        event.listen(connection, "after_cursor_execute", self._after_statement)
+
+    def has_written(self) -> bool:
+        """Return whether PostgreSQL knows of writes that looked like reads, such as a function call."""
+        return self._can_ask_server and bool(_query(self._connection, has_written()))
+
+    def release(self) -> None:
+        """Allow writes again, before the connection returns to its pool."""
+        event.remove(self._connection, "commit", self._before_commit)
+        event.remove(self._connection, "before_cursor_execute", self._before_statement)
+        event.remove(self._connection, "after_cursor_execute", self._after_statement)
+
+    def _before_commit(self, _connection: Any) -> None:
+        if self.has_written():
+            self._reject(self.message)
+
+    def _before_statement(self, _connection: Any, _cursor: Any, _sql: str, _values: Any, context: Any, _: bool) -> None:
+        if context.isinsert or context.isupdate or context.isdelete or context.isddl:
+            self._reject(self.message)
+
+    def _after_statement(self, _connection: Any, cursor: Any, *_: Any) -> None:
+        changed_rows = cursor.description is None and cursor.rowcount > 0
+        has_ended = self._in_transaction and _is_idle(self._driver_connection)  # the server no longer knows of writes
+        if changed_rows or has_ended:
+            self._reject(self.message)
+
+
+# On the class, because adding and removing a listener for each job is slow.
+@event.listens_for(Session, "after_begin")
+def _after_begin(session: Session, _transaction: Any, connection: Connection) -> None:
+    if on_begin := vars(session).get(_ON_BEGIN):
+        on_begin(connection)
+
+
+def _is_idle(driver_connection: Any) -> bool:
+    """Return whether the driver reports that no transaction is open."""
+    if hasattr(driver_connection, "is_in_transaction"):  # asyncpg
+        return not driver_connection.is_in_transaction()
+    return getattr(getattr(driver_connection, "info", None), "transaction_status", None) == 0  # PQTRANS_IDLE
+
+
+def _query(connection: Connection, statement: Executable) -> Any:
+    """Return the scalar result of *statement*, or ``None`` if an earlier error has aborted the transaction."""
+    try:
+        with standard_errors(connection.dialect):
+            return connection.scalar(statement)
+    except DBAPIError as error:
+        if sqlstate(error) != IN_FAILED_TRANSACTION:
+            raise
+        return None

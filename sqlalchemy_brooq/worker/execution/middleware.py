@@ -1,0 +1,75 @@
+"""Runs middleware: generator functions that wrap an attempt."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import aclosing, closing, contextmanager
+from types import TracebackType
+from typing import Any, Final
+
+from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.errors import mark_misuse
+from sqlalchemy_brooq.util.log import log
+from sqlalchemy_brooq.worker.execution import retry
+
+Middleware = Callable[[Claim], Any]
+
+_RETURNED: Final = object()
+
+
+class MiddlewareCall:
+    """A context manager that runs one middleware for one attempt. ``async with`` accepts sync middleware too.
+
+    Unlike ``contextlib.contextmanager``, it lets the generator neither suppress an exception nor replace one by which
+    the worker ends the attempt.
+    """
+
+    def __init__(self, middleware: Middleware, claim: Claim) -> None:
+        self._generator = middleware(claim)
+
+    def __enter__(self) -> None:
+        self._check_yielded(next(self._generator, _RETURNED))
+
+    def __exit__(self, _type: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        with self._finishing(error, trace), closing(self._generator) as generator:
+            generator.send(None) if error is None else generator.throw(error)
+
+    async def __aenter__(self) -> None:
+        if inspect.isgenerator(self._generator):
+            self.__enter__()
+        else:
+            self._check_yielded(await anext(self._generator, _RETURNED))
+
+    async def __aexit__(self, _type: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        if inspect.isgenerator(self._generator):
+            self.__exit__(_type, error, trace)
+            return
+        with self._finishing(error, trace):
+            async with aclosing(self._generator) as generator:
+                await (generator.asend(None) if error is None else generator.athrow(error))
+
+    def _check_yielded(self, value: object) -> None:
+        if value is _RETURNED:
+            name = self._generator.__name__
+            message = f"middleware {name} returned without yielding; raise brooq.CancelJob to skip a job"
+            raise mark_misuse(RuntimeError(message))
+
+    @contextmanager
+    def _finishing(self, error: BaseException | None, trace: TracebackType | None) -> Iterator[None]:
+        """Raise the exception of the resumed generator only if it replaces the handler's *error*."""
+        name = self._generator.__name__
+        try:
+            yield
+            # After an error, the second yield may be an attempt to recover from it.
+            raise mark_misuse(RuntimeError(f"middleware {name} must yield only once"), repeats=error is None)  # noqa: TRY301
+        except (StopIteration, StopAsyncIteration):
+            pass
+        except BaseException as raised:
+            # Python wraps a StopIteration that passes through a generator in a RuntimeError.
+            if raised is error or (isinstance(error, StopIteration) and raised.__cause__ is error):
+                error.with_traceback(trace)  # without the frames of the middleware
+            elif error is not None and (retry.is_interruption(error) or retry.suspension(error) is not None):
+                log.exception("middleware %s cannot replace %s; its exception is ignored", name, type(error).__name__)
+            else:
+                raise

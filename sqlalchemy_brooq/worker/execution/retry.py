@@ -1,0 +1,216 @@
+"""The retry policy: turns a handler's exception into an outcome and a retry delay."""
+
+from __future__ import annotations
+
+import random
+from asyncio import CancelledError
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from datetime import timedelta
+from typing import Final
+
+from sqlalchemy_brooq import errors
+from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.config import ResolvedOptions, RetryOn
+from sqlalchemy_brooq.db.errors import format_error, sanitize_text
+from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
+from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome
+from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.util.durations import format_duration, parse_bounded_duration
+from sqlalchemy_brooq.util.log import LogEvent, log
+
+DEPLOYMENT_WINDOW: Final = timedelta(minutes=15)
+"""The age up to which a job whose arguments cannot be converted waits for a newer worker, without using attempts."""
+MAX_DEPLOYMENT_DELAY: Final = timedelta(minutes=1)
+
+_MAX_DOUBLINGS: Final = 62
+
+
+def backoff(attempt: int, base: timedelta, cap: timedelta, *, rng: Callable[[], float] = random.random) -> timedelta:
+    """Return the delay before the next attempt: exponential, with equal jitter.
+
+    The result is uniform in ``[d / 2, d]``, where ``d = min(base * 2 ** (attempt - 1), cap)``. See Marc Brooker,
+    "Exponential Backoff And Jitter" (AWS Architecture Blog, 2015).
+
+    Args:
+        attempt: Number of the attempt that just failed, starting at 1 and not counting expired leases.
+        base: Maximum delay after the first attempt.
+        cap: Maximum delay after any attempt.
+        rng: Returns a float in ``[0, 1)``.
+    """
+    delay = min(base.total_seconds() * 2.0 ** min(max(attempt, 1) - 1, _MAX_DOUBLINGS), cap.total_seconds())
+    return timedelta(seconds=delay * (0.5 + rng() / 2))
+
+
+def decide(
+    attempts: int,
+    options: ResolvedOptions,
+    error: BaseException,
+    cause: Interruption | None = None,
+    *,
+    retryable: bool = False,
+) -> Outcome | None:
+    """Return the outcome of an attempt whose handler raised, or ``None`` if its lease is lost.
+
+    Args:
+        attempts: The `counted_attempts` of the claim.
+        options: The handler's options.
+        error: The handler's exception.
+        cause: Why the worker interrupted the handler. It decides the outcome if *error* is an interruption.
+        retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
+    """
+    if cause is None or not is_interruption(error):
+        if outcome := _outcome_for_signal(attempts, options, error) or permanent_failure(error):
+            return outcome
+        # A library may have turned the interruption into an exception of its own.
+        if _is_permanent(options, error, exempt=retryable or cause is not None):
+            return Outcome(Event.DEAD, error=format_error(error))
+        return failure(attempts, options, error)
+    if isinstance(cause, errors.LeaseLost):
+        return None
+    if isinstance(cause, errors.Shutdown):
+        return RELEASED
+    return failure(attempts, options, cause)
+
+
+def failure(attempts: int, options: ResolvedOptions, error: BaseException, delay: timedelta | None = None) -> Outcome:
+    """Return ``dead`` if no attempts are left, otherwise ``failed`` with *delay*, by default the handler's backoff."""
+    if attempts >= options.max_attempts:
+        return Outcome(Event.DEAD, error=format_error(error))
+    if delay is None:
+        delay = _retry_delay(attempts, options, error)
+    return Outcome(Event.FAILED, delay=delay, error=format_error(error))
+
+
+def permanent_failure(error: BaseException) -> Outcome | None:
+    """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
+    if (misuse := errors.find_message_timeout(error) or find_misuse(error)) is None:
+        return None
+    return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
+
+
+def list_timeouts(outcome: Outcome, timeouts: Sequence[TimeoutError]) -> Outcome:
+    """If *outcome* is ``dead``, add the *timeouts* that have led to it to its error, so that a replay restarts them."""
+    if outcome.event is not Event.DEAD or not timeouts:
+        return outcome
+    text = outcome.error or ""
+    missing = [each for each in map(format_error, timeouts) if each not in text]
+    return replace(outcome, error=sanitize_text("; ".join([text, *missing])))
+
+
+def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+    """Return a failure that uses no attempt, if the payload may come from a version that is still being deployed."""
+    is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.PayloadMismatch)
+    if not is_rejected or options.on_invalid != "retry" or claim.claimed_at - claim.created_at >= DEPLOYMENT_WINDOW:
+        return None
+    delay = min(options.backoff_max, MAX_DEPLOYMENT_DELAY)
+    return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
+
+
+def preserved(failures: int, options: ResolvedOptions, error: BaseException) -> Outcome:
+    """Return ``failed`` with the handler's backoff, without counting the attempt."""
+    delay = _retry_delay(failures, options, error)
+    return Outcome(Event.FAILED, delay=delay, refund=True, error=_describe_signal(error))
+
+
+def snooze(delay: timedelta) -> Outcome:
+    """Return the outcome that makes the job pending again after *delay*, without counting the attempt."""
+    return replace(RELEASED, delay=delay)
+
+
+def is_interruption(error: BaseException) -> bool:
+    """Return whether *error* is an `Interruption`, a ``CancelledError``, or a group containing only those.
+
+    An exception raised ``from`` an interruption counts as the handler's own.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_interruption(member) for member in error.exceptions)
+    return isinstance(error, Interruption | CancelledError)
+
+
+def suspension(error: BaseException) -> errors.Suspended | None:
+    """Return *error* if it is `Suspended`, or the combination of a group that contains nothing else."""
+    if not isinstance(error, BaseExceptionGroup):
+        return error if isinstance(error, errors.Suspended) else None
+    members = [member for member in map(suspension, error.exceptions) if member is not None]
+    if len(members) < len(error.exceptions):
+        return None
+    names = (name for member in members for name in member.receiving)
+    return errors.Suspended(min(member.delay for member in members), names)
+
+
+def _outcome_for_signal(attempts: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+    if find_exception(error, errors.CancelJob):
+        return Outcome(Event.CANCELED, error=_describe_signal(error))
+    if find_exception(error, errors.FailJob):
+        return Outcome(Event.DEAD, error=_describe_signal(error))
+    if signal := find_exception(error, errors.Snooze) or suspension(error):
+        return _outcome_for_requeue(signal)
+    if find_exception(error, errors.PreserveAttempt):
+        return preserved(attempts, options, error)
+    if (request := find_exception(error, errors.RetryLater)) is not None:
+        delay = None if request.delay is None else min(request.delay, options.backoff_max)
+        outcome = failure(attempts, options, error, delay)
+        return replace(outcome, error=_state_delay(_describe_signal(error), request.delay, outcome.delay))
+    return None
+
+
+def _outcome_for_requeue(signal: errors.Snooze | errors.Suspended) -> Outcome:
+    if isinstance(signal, errors.Snooze):
+        return replace(snooze(signal.delay), hold=signal.hold)
+    return replace(snooze(signal.delay), receiving=tuple(sorted(signal.receiving)))
+
+
+def _describe_signal(error: BaseException) -> str:
+    """Format *error*. A signal only says what happens to the job, so add the error that it was raised from."""
+    cause = error.__cause__ if isinstance(error, errors.Signal) else None
+    return format_error(error) if cause is None else _with_cause(error, cause)
+
+
+def _with_cause(error: BaseException, cause: BaseException) -> str:
+    return sanitize_text(f"{format_error(error)}; caused by {format_error(cause)}")
+
+
+def _state_delay(message: str, requested: timedelta | None, used: timedelta | None) -> str:
+    """Correct the *message* of a `RetryLater` whose delay was not granted."""
+    default = errors.describe_retry(requested)
+    if used is None:
+        message = message.replace(default, "no attempts left")
+    elif requested is not None and used < requested:
+        actual = f"retry in {used} (backoff_max is {format_duration(used)})"
+        message = message.replace(default, actual) if default in message else f"{message}; {actual}"
+    return sanitize_text(message)
+
+
+def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: bool) -> bool:
+    """Return whether ``on_invalid`` or, unless the error is *exempt* from it, ``retry_on`` rules out a retry."""
+    if isinstance(error, errors.PayloadMismatch):
+        return options.on_invalid == "dead"
+    if exempt or options.retry_on is None or is_interruption(error):
+        return False
+    try:
+        return not _matches(error, options.retry_on)
+    except BaseException as problem:  # noqa: BLE001 - the attempt needs an outcome, whatever application code does
+        message = "the retry_on function failed, so the error counts as retryable: %s"
+        log.error(message, format_error(problem), exc_info=problem, extra={"event": LogEvent.RETRY_ON_FAILED.value})
+        return False
+
+
+def _matches(error: BaseException, retry_on: RetryOn) -> bool:
+    """Return whether *retry_on* selects *error*, or a member if it is a group."""
+    is_match = isinstance(error, retry_on) if isinstance(retry_on, type | tuple) else retry_on(error)
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    return bool(is_match) or any(_matches(member, retry_on) for member in members)
+
+
+def _retry_delay(failures: int, options: ResolvedOptions, error: BaseException) -> timedelta:
+    failures = max(failures, 1)  # plain SQL may have reset attempts, but not requeues
+    if isinstance(options.backoff, tuple):
+        return options.backoff[:failures][-1]
+    if options.backoff is not None:
+        try:
+            return parse_bounded_duration(options.backoff(failures, error))
+        except BaseException as problem:  # noqa: BLE001 - the attempt needs an outcome, whatever application code does
+            message = "the backoff function failed, using the default delay: %s"
+            log.error(message, format_error(problem), exc_info=problem, extra={"event": LogEvent.BACKOFF_FAILED.value})
+    return backoff(failures, options.backoff_base, options.backoff_max)

@@ -1,0 +1,266 @@
+"""Runs a single attempt: calls the handler and turns its result or exception into an outcome."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import TimeoutError as PoolTimeoutError
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq import payload, tracing
+from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
+from sqlalchemy_brooq.db.errors import INTERNAL_ERROR, OUTAGE_CLASSES, sqlstate
+from sqlalchemy_brooq.errors import (
+    LifecycleError,
+    PayloadError,
+    PayloadMismatch,
+    Signal,
+    delay_of,
+    find_exception,
+    mark_misuse,
+)
+from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
+from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.telemetry.logs import format_traceback
+from sqlalchemy_brooq.util.forks import ExitIfForked
+from sqlalchemy_brooq.worker.claiming.limits import has_key_limit
+from sqlalchemy_brooq.worker.execution import retry
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.execution.eventloop import run_in_thread
+from sqlalchemy_brooq.worker.execution.middleware import MiddlewareCall
+from sqlalchemy_brooq.worker.execution.steps import AttemptSteps, RunBlocking
+from sqlalchemy_brooq.worker.execution.transaction import AttemptTransaction
+from sqlalchemy_brooq.worker.store import JobStore
+
+if TYPE_CHECKING:  # OpenTelemetry is optional
+    from sqlalchemy_brooq.telemetry.spans import JobSpan
+
+_MAX_RESULT_CHARS: Final = 2**23
+"""Maximum length of a result as JSON. A larger one would delay the other outcomes in its batch."""
+
+
+class Runner:
+    """Runs attempts. The caller provides a fresh `contextvars` context for each.
+
+    Args:
+        tracker: Receives the outcomes.
+        sessions: The session factory for sync handlers.
+        async_sessions: The session factory for async handlers, if the application's engine is async.
+        serializer: The engine's ``json_serializer``, for results.
+        store: Stores the steps of handlers.
+        run_blocking: Runs a blocking function on behalf of an async handler.
+        expects_deployments: Whether a newer worker may be able to read a payload that this one cannot.
+    """
+
+    def __init__(
+        self,
+        tracker: AttemptTracker,
+        sessions: Callable[[], Session],
+        async_sessions: Callable[[], AsyncSession] | None,
+        serializer: payload.Serializer | None,
+        store: JobStore,
+        run_blocking: RunBlocking = run_in_thread,
+        expects_deployments: bool = True,
+    ) -> None:
+        self._tracker = tracker
+        self._sessions = sessions
+        self._async_sessions = async_sessions
+        self._serializer = serializer
+        self._store = store
+        self._run_blocking = run_blocking
+        self._expects_deployments = expects_deployments
+
+    def run_sync(self, attempt: Attempt) -> None:
+        """Run a sync handler in the calling thread and settle the attempt."""
+        span = self._enter_context(attempt)
+        try:
+            outcome = self._execute_in_middleware(attempt) if attempt.handler.middleware else self._execute(attempt)
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            if steps := claim_state(attempt.claim).steps:
+                steps.forget_unhandled(error)
+            self._on_error(attempt, error, span)
+        else:
+            self._on_success(attempt, outcome, span)
+
+    async def run_async(self, attempt: Attempt, on_finished: Callable[[Attempt], object]) -> None:
+        """Run an async handler, settle the attempt, and call *on_finished*."""
+        span = self._enter_context(attempt)
+        try:
+            execute = self._aexecute_in_middleware if attempt.handler.middleware else self._aexecute
+            outcome = await execute(attempt)
+        except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the loop
+            if steps := claim_state(attempt.claim).steps:
+                await steps.aend_with(error)
+            self._on_error(attempt, error, span)
+        else:
+            self._on_success(attempt, outcome, span)
+        finally:
+            attempt.detach_task()
+            on_finished(attempt)
+
+    def _enter_context(self, attempt: Attempt) -> JobSpan | None:
+        """Make the claim current, and start its span. This is not middleware, because a span records the outcome."""
+        running_claim.set(attempt.claim)
+        claim_state(attempt.claim).open_steps = self._open_steps
+        tracer = tracing.active
+        return None if tracer is None else tracer.start_span(attempt.claim)
+
+    def _open_steps(self, claim: Claim) -> AttemptSteps:
+        # If claims referred to their attempts, every job would leave a reference cycle.
+        attempt = next((attempt for attempt in self._tracker.all() if attempt.claim is claim), None)
+        if attempt is None:
+            raise LifecycleError("steps and parents are only available while the handler runs")
+        return AttemptSteps(attempt, self._tracker, self._store, self._encode, self._run_blocking)
+
+    def _execute_in_middleware(self, attempt: Attempt) -> Outcome | None:
+        with contextlib.ExitStack() as stack:
+            for middleware in attempt.handler.middleware:
+                stack.enter_context(MiddlewareCall(middleware, attempt.claim))
+            return self._execute(attempt)
+
+    async def _aexecute_in_middleware(self, attempt: Attempt) -> Outcome | None:
+        async with contextlib.AsyncExitStack() as stack:
+            for middleware in attempt.handler.middleware:
+                await stack.enter_async_context(MiddlewareCall(middleware, attempt.claim))
+            return await self._aexecute(attempt)
+
+    def _execute(self, attempt: Attempt) -> Outcome | None:
+        """Call the handler and return its outcome, or ``None`` if an `AttemptTransaction` has settled it."""
+        if attempt.handler.options.transactional:
+            self._run_transaction(attempt, partial(self._call, attempt))
+            return None
+        outcome = self._call(attempt)
+        state = claim_state(attempt.claim)
+        if state.try_close() and not state.chained:
+            return outcome
+        self._run_transaction(attempt, outcome)
+        return None
+
+    async def _aexecute(self, attempt: Attempt) -> Outcome | None:
+        make_session = self._async_sessions
+        # Registration guarantees that a transactional async handler has an AsyncEngine.
+        if attempt.handler.options.transactional and make_session is not None:
+            await AttemptTransaction(self._tracker, attempt).run_async(make_session(), partial(self._acall, attempt))
+            return None
+        outcome = await self._acall(attempt)
+        state = claim_state(attempt.claim)
+        if state.try_close() and not state.chained:
+            return outcome
+        if make_session is None:
+            await self._run_blocking(partial(self._run_transaction, attempt, outcome))
+        else:
+            await AttemptTransaction(self._tracker, attempt).run_async(make_session(), outcome)
+        return None
+
+    def _run_transaction(self, attempt: Attempt, outcome: Outcome | Callable[[Session], Outcome]) -> None:
+        AttemptTransaction(self._tracker, attempt).run_sync(self._sessions(), outcome)
+
+    def _call(self, attempt: Attempt, *args: Session) -> Outcome:
+        with ExitIfForked():
+            if attempt.handler.options.interrupt == "raise":
+                with attempt.raising_interruptions():
+                    result = attempt.handler.function(attempt.claim, *args)
+            else:
+                result = attempt.handler.function(attempt.claim, *args)
+        return self._outcome_for(attempt, result)
+
+    async def _acall(self, attempt: Attempt, *args: AsyncSession) -> Outcome:
+        with ExitIfForked():
+            result = await attempt.handler.function(attempt.claim, *args)
+        return self._outcome_for(attempt, result)
+
+    def _outcome_for(self, attempt: Attempt, result: Any) -> Outcome:
+        """Return the outcome for a handler's return value. A value that cannot be stored is dropped, with a mark."""
+        if (steps := claim_state(attempt.claim).steps) and steps.suspended:
+            raise steps.suspended  # it was swallowed, for example by gather(return_exceptions=True)
+        if (batch_error := claim_state(attempt.claim).batch_error) is not None:
+            raise batch_error  # it was swallowed, and the job would be done without its remaining rows
+        if result is None and attempt.handler.is_task:
+            return SUCCESS
+        if inspect.iscoroutine(result):
+            result.close()
+            message = "the handler returned a coroutine that was never awaited; declare it with 'async def'"
+            raise mark_misuse(TypeError(message))
+        if attempt.handler.options.keep_result:
+            try:
+                return Outcome(Event.DONE, result=self._encode(result, attempt.handler.return_type))
+            except Exception as error:  # noqa: BLE001 - a custom serializer may raise anything
+                self._tracker.reporter.result_dropped(attempt.claim, error)
+                return Outcome(Event.DONE, result_dropped=True)
+        return SUCCESS
+
+    def _encode(self, result: Any, return_type: payload.ReturnType | None = None) -> str:
+        encoded = payload.encode_result(result, self._serializer, return_type)
+        if len(encoded) > _MAX_RESULT_CHARS:
+            raise PayloadError(f"the result must be at most {_MAX_RESULT_CHARS} characters of JSON, got {len(encoded)}")
+        return encoded
+
+    def _on_success(self, attempt: Attempt, outcome: Outcome | None, span: JobSpan | None) -> None:
+        if outcome is not None and attempt.conclude():
+            self._tracker.settle(attempt, outcome)
+        if span is not None:
+            span.end(None if attempt.fenced_out else attempt.outcome)
+
+    def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
+        claim, options = attempt.claim, attempt.handler.options
+        if attempt.connecting and _is_unavailable(error):
+            return retry.preserved(counted_attempts(claim), options, error)  # the handler was never called
+        if self._expects_deployments and (outcome := retry.postpone_for_newer_worker(claim, options, error)):
+            return outcome
+        retryable = attempt.transaction_failed
+        outcome = retry.decide(counted_attempts(claim), options, error, claim.cause, retryable=retryable)
+        if outcome is not None and (steps := claim_state(claim).steps):
+            return retry.list_timeouts(outcome, steps.unhandled_timeouts(error))
+        return outcome
+
+    def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:
+        claim, options = attempt.claim, attempt.handler.options
+        # Inspecting the exception runs application code such as __str__, which may block or raise. Do it before
+        # concluding the attempt, while the watchdog can still time it out.
+        try:
+            outcome = attempt.outcome or self._decide(attempt, error)
+            interrupted = retry.is_interruption(error)
+            deliberate = isinstance(error, PayloadMismatch) or find_exception(error, Signal) is not None
+            deliberate = deliberate or retry.suspension(error) is not None
+            delay = delay_of(error)
+        except BaseException:  # noqa: BLE001
+            outcome = retry.failure(counted_attempts(claim), options, error)
+            interrupted, deliberate, delay = False, False, None
+        expected = deliberate or (interrupted and claim.interrupted)
+        trace = None if expected else format_traceback(error, attempt.handler.function)
+        # The cause of a PayloadMismatch may quote the payload.
+        if outcome is not None and outcome.error and not (deliberate and isinstance(error, PayloadMismatch)):
+            outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
+
+        if outcome is not None and outcome.hold == "key" and not has_key_limit(options):
+            outcome = replace(outcome, hold=None)
+            self._tracker.reporter.hold_ignored(claim)
+
+        claim_state(claim).closed = True  # tasks that the handler has left behind must not start further steps
+        concluded = attempt.conclude()
+        if concluded:
+            if outcome is None:
+                self._tracker.mark_lost(attempt)
+            else:
+                self._tracker.settle(attempt, outcome)
+        # An error in or after the commit of the attempt's transaction is logged too.
+        if concluded or not (attempt.given_up or interrupted):
+            if trace is not None:
+                self._tracker.reporter.raised(claim, error, trace)
+            if delay is not None and delay > options.backoff_max:
+                self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
+        if span is not None:
+            span.end(attempt.outcome, trace)
+
+
+def _is_unavailable(error: BaseException) -> bool:
+    """Return whether the pool or the database is unavailable. SQLAlchemy does not wrap all errors of asyncpg."""
+    is_outage = (sqlstate(error) or "").startswith((*OUTAGE_CLASSES, INTERNAL_ERROR))
+    return is_outage or isinstance(error, OperationalError | PoolTimeoutError | OSError)

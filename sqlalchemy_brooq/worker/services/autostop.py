@@ -1,0 +1,188 @@
+"""When a worker stops by itself: at the end of a burst, at a limit on jobs or memory, or to kill a handler."""
+
+from __future__ import annotations
+
+import faulthandler
+import os
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Final, Literal
+
+from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.events import claim_fields
+from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.service import Service
+from sqlalchemy_brooq.worker.services.scheduler import Scheduler
+
+KILL_MARGIN: Final = 5.0
+"""Seconds between the grace period and the kill deadline, for interrupting handlers and writing their outcomes."""
+EXIT_TIMEOUT: Final = 6.0
+"""Seconds that a process has for its lifespans and exit functions once it has abandoned handlers."""
+RELEASE_DELAY: Final = timedelta(seconds=EXIT_TIMEOUT + 1)
+"""How long the jobs of these handlers wait. With a poll, they can start within ten seconds of a prompt exit."""
+
+StopReason = Literal["finished", "recycled"]
+
+
+@dataclass(slots=True)
+class ProcessKiller:
+    """Has the process killed if a handler does not stop. All queues of the process share it."""
+
+    grace: float
+    """The longest ``shutdown_grace`` of these queues, in seconds."""
+    request: Callable[[float], None]
+    """Asks for a stop, and for the process to be killed by a monotonic deadline."""
+    deadline: float | None = None
+    """That deadline, once it was requested."""
+
+
+class ExitTimer:
+    """Ends the process, and with it the threads of abandoned handlers, so that their jobs can start elsewhere."""
+
+    def __init__(self) -> None:
+        self._devnull = os.open(os.devnull, os.O_WRONLY)  # a handler may use up the file descriptors later
+        self._started = threading.Lock()
+
+    def start(self) -> timedelta:
+        """Exit with code 1 in `EXIT_TIMEOUT`, unless an earlier call has. Return when the process has surely ended."""
+        if self._started.acquire(blocking=False):
+            # Unlike a Python thread, this timer works while a handler holds the GIL, and after exit functions begin.
+            faulthandler.dump_traceback_later(EXIT_TIMEOUT, file=self._devnull, exit=True)
+        return RELEASE_DELAY
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunOptions:
+    """The options of ``brooq-worker run`` that are not settings of the queue."""
+
+    queue_name: str | None = None
+    """Identifies the queue in the log, if the process serves several."""
+    excluded_topics: frozenset[str] = frozenset()
+    """Topics that have a handler, but whose jobs this worker leaves to others."""
+    pools: frozenset[str] | None = None
+    """The only pools whose jobs this worker claims; by default, all."""
+    burst: bool = False
+    """Fire due schedules only once, and stop when no work is left."""
+    schedules: bool = True
+    """Whether to fire schedules. In a burst with several processes, only the first one does."""
+    max_jobs: int | None = None
+    is_replaceable: Callable[[], bool] = lambda: True
+    """Returns whether another process can take over soon. Until then, `max_jobs` is not enforced."""
+    max_memory: int | None = None
+    """Resident memory of the process, in bytes."""
+    recycling: threading.Event = field(default_factory=threading.Event)
+    """Set when any queue of the process has reached one of these two limits."""
+    on_drained: Callable[[StopReason], None] = lambda _: None
+    """Tells the worker's owner that it holds no jobs and takes no more. Called repeatedly until it is stopped."""
+    killer: ProcessKiller | None = None
+    """Without it, time limits are soft."""
+    exit_timer: ExitTimer | None = None
+    """Without it, the process may outlive the worker, so the jobs of abandoned handlers are left to their leases."""
+    on_created: Callable[[str], None] = lambda _: None
+    """Tells the worker's owner its name, before it claims a job."""
+    exited_workers: Callable[[], Collection[str]] = tuple
+    """Returns the names of workers whose process the owner has seen die, and whose leases may not have expired yet."""
+
+    def select(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
+        """Return those of *handlers* that the worker serves."""
+        return {
+            topic: handler
+            for topic, handler in handlers.items()
+            if topic not in self.excluded_topics and (self.pools is None or handler.options.pool in self.pools)
+        }
+
+
+class AutoStop(Service):
+    """Decides that the worker takes no more jobs, and asks for it to be stopped.
+
+    Args:
+        options: The limits and the stop callbacks.
+        executor: The worker's executor.
+        tracker: The worker's attempts.
+        scheduler: The worker's scheduler, for which a burst waits.
+        jobs_left: Returns whether a burst must wait for jobs in the database.
+    """
+
+    name = "autostop"
+    period = 0.1
+
+    def __init__(
+        self,
+        options: RunOptions,
+        executor: Executor,
+        tracker: AttemptTracker,
+        scheduler: Scheduler,
+        jobs_left: Callable[[], bool],
+    ) -> None:
+        super().__init__()
+        self.enabled = bool(options.burst or options.max_jobs or options.max_memory)
+        self.hard_limits = options.killer is not None
+        self._options = options
+        self._executor = executor
+        self._tracker = tracker
+        self._scheduler = scheduler
+        self._jobs_left = jobs_left
+        self._reason: StopReason | None = None
+        self._has_quota = False
+        self._apply_max_jobs()
+
+    def run_once(self) -> float:
+        """Request the stop only once all outcomes are written, so that ``shutdown_grace`` interrupts no job."""
+        self._apply_max_jobs()
+        if used := self._executor.exceeded_memory:
+            self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
+        if self._options.recycling.is_set():
+            self._stop_taking_jobs("recycled", "its process is being replaced")
+        # Read before the tracker: a job is tracked before it uses up the quota or starts.
+        options, reason, quota = self._options, self._reason, self._executor.quota
+        if reason:
+            self._executor.requeue_waiting()
+        if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):
+            return self.period
+        started = time.monotonic()
+        if reason:
+            options.on_drained(reason)
+        elif quota <= 0:
+            self._stop_taking_jobs("recycled", f"it has reached --max-jobs {options.max_jobs}")
+        elif options.burst and not self._jobs_left():
+            self._stop_taking_jobs("finished", "no job is ready or running in its topics")
+        # A large FIFO backlog makes the query slow, and other services share its connection.
+        return self.period + min(time.monotonic() - started, 1.0)
+
+    def kill(self, attempt: Attempt) -> None:
+        """Have the process killed because the handler of *attempt* does not stop, if time limits are hard."""
+        killer = self._options.killer
+        if killer is None or killer.deadline is not None:
+            return
+        killer.deadline = time.monotonic() + killer.grace + KILL_MARGIN
+        self._executor.prepare_for_kill()
+        killer.request(killer.deadline)
+        claim = attempt.claim
+        extra = {"event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
+        log.error("%s %s does not stop; killing the process after its other jobs", claim.topic, claim.id, extra=extra)
+
+    def time_to_kill(self) -> timedelta | None:
+        """Return how long handlers can still run in this process, or ``None`` if it is not going to be killed."""
+        killer = self._options.killer
+        if killer is None or killer.deadline is None:
+            return None
+        return timedelta(seconds=max(0.0, killer.deadline - time.monotonic()))
+
+    def _apply_max_jobs(self) -> None:
+        if self._options.max_jobs and not self._has_quota and self._options.is_replaceable():
+            self._has_quota = True
+            self._executor.limit_total(self._options.max_jobs)
+
+    def _stop_taking_jobs(self, reason: StopReason, explanation: str) -> None:
+        if self._reason is None:
+            self._executor.stop_admitting()
+            self._reason = reason
+            if reason == "recycled":
+                self._options.recycling.set()
+            self.wake()
+            extra = {"event": LogEvent.WORKER_DRAINING.value, "worker": self._tracker.worker}
+            log.info("worker %s takes no more jobs: %s", self._tracker.worker, explanation, extra=extra)

@@ -1,0 +1,291 @@
+"""The dispatcher: settles finished attempts and claims new jobs in a single statement.
+
+Outcomes accumulate while a statement runs, and the next statement writes them together. Batches therefore grow under
+load without adding latency to an idle worker.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final
+
+from sqlalchemy_brooq.claim import Claim, counted_attempts
+from sqlalchemy_brooq.db.errors import isolate_rejected_rows
+from sqlalchemy_brooq.models.outcomes import RETURNED, SUCCESS, Outcome
+from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.roundrobin import ClaimRequest
+from sqlalchemy_brooq.worker.claiming.search import POLL_JITTER
+from sqlalchemy_brooq.worker.execution import retry
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
+from sqlalchemy_brooq.worker.execution.events import claim_fields
+from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.service import Service
+from sqlalchemy_brooq.worker.store import (
+    LOCKED_RETRY_DELAY,
+    BatchRejected,
+    DispatchResult,
+    JobStore,
+    Settlement,
+)
+from sqlalchemy_brooq.worker.wakeup import Wakeup
+
+ORPHAN_SEARCH_WINDOW: Final = 20.0
+"""Seconds to keep searching for orphans once the server responds again. A slow server may commit a claim late."""
+MAX_REJECTIONS: Final = 6
+"""How often a rejected outcome is retried before its lease is left to expire."""
+
+
+class Dispatcher(Service):
+    """Writes outcomes and claims jobs, usually with one statement per iteration.
+
+    Args:
+        store: Runs the statements.
+        handlers: The handlers by topic.
+        planner: Decides what to claim.
+        tracker: Tracks the attempts and buffers their outcomes.
+        executor: Receives the newly claimed attempts.
+        wakeup: The signal that *tracker* sets when an outcome is ready.
+    """
+
+    name = "dispatcher"
+
+    def __init__(
+        self,
+        store: JobStore,
+        handlers: Mapping[str, Handler],
+        planner: ClaimPlanner,
+        tracker: AttemptTracker,
+        executor: Executor,
+        wakeup: Wakeup,
+    ) -> None:
+        super().__init__(wakeup)
+        self.period = planner.poll_interval * POLL_JITTER
+        self.handlers = handlers
+        self._store = store
+        self._planner = planner
+        self._tracker = tracker
+        self._executor = executor
+        self._lease = store.lease.total_seconds()
+        self._orphans = OrphanRecovery(self._lease)
+
+    def run_once(self) -> float:
+        """Write the buffered outcomes and claim jobs for the free slots."""
+        if self._planner.is_draining:
+            self._executor.linger()
+        now = time.monotonic()
+        if self._orphans.is_due(now):
+            self._release_orphans(now)
+        if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
+            self._planner.poll(self._store, now)
+            now = time.monotonic()
+        batch = self._tracker.outcomes.take(now)
+        self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
+        request = self._planner.take(now)
+        if batch or request:
+            self._dispatch(batch, request, now)
+        self._tracker.reporter.flush()
+        return self._next_delay(time.monotonic())
+
+    def recover(self) -> None:
+        """Update the metrics of the handlers, which keep finishing during an outage."""
+        self._tracker.reporter.flush()
+
+    def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
+        """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
+        self._planner.hint(topics)
+        self.wake()
+
+    def stop_claiming(self) -> None:
+        """Stop claiming and wait briefly for a claim in progress. Outcomes are still written."""
+        self._planner.stop()
+        self._orphans.search_now()
+
+    def abandon(self, attempts: Collection[Attempt]) -> None:
+        """Stop tracking attempts without settling them. Their jobs stay claimed until their leases expire."""
+        if attempts:
+            self._orphans.add_exempt([attempt.claim for attempt in attempts])
+        self._tracker.remove(attempts)
+
+    def is_finished(self) -> bool:
+        """Return whether all outcomes are written and no claim or orphan search is outstanding."""
+        # The order matters: a claim's jobs are tracked before the claim counts as complete.
+        return self._planner.is_idle() and not len(self._tracker) and not self._orphans.is_due(time.monotonic())
+
+    def _next_delay(self, now: float) -> float:
+        if self._orphans.is_due(now):
+            return 0.0
+        settle_delay = self._tracker.outcomes.next_delay(now)
+        claim_delay = self._planner.next_delay(now)
+        return claim_delay if settle_delay is None else min(claim_delay, settle_delay)
+
+    def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
+        claims = None
+        try:
+            if batch and request and _must_settle_first(batch, request):
+                self._settle_and_claim(batch)
+                batch = []
+            claims = self._settle_and_claim(batch, request)
+        except BatchRejected:
+            self._settle_individually(batch)
+        finally:
+            if request is not None:
+                self._planner.done(request, claims, now, time.monotonic())
+
+    def _settle_and_claim(self, batch: list[Attempt], request: ClaimRequest | None = None) -> Sequence[Claim]:
+        """Run the statement, process its result and return the new claims."""
+        started_at = time.monotonic()
+        batch.sort(key=lock_order)
+        batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see store._prepare_settle()
+        try:
+            settlements = [Settlement(attempt.claim, outcome_of(attempt)) for attempt in batch]
+            result = self._store.settle_and_claim(settlements, request)
+        except Exception as error:
+            # The statement may have committed, and only its response was lost or unreadable.
+            for attempt in batch:
+                attempt.mark_unconfirmed(outcome_of(attempt))
+            if request is not None:
+                self._orphans.start(time.monotonic())
+            if not isinstance(error, BatchRejected):
+                self._tracker.outcomes.put_back(batch)
+            raise
+
+        if result.wakes_resolver:
+            self._tracker.wake_resolver()
+        unwritten = {batch[index] for index in result.unwritten}
+        written = [attempt for attempt in batch if attempt not in unwritten] if unwritten else batch
+        self._tracker.remove(written)
+        self._tracker.reporter.settled_all([(attempt.claim, outcome_of(attempt)) for attempt in written])
+        try:
+            if result.claims:
+                # The lease starts with the statement. On a busy machine, connecting alone can outlast a lease.
+                self._submit(result, (result.sent_at or started_at) + self._lease)
+        finally:
+            if unwritten:
+                self._resolve_unwritten(list(unwritten))
+        self._announce(written)
+        return result.claims
+
+    def _announce(self, written: list[Attempt]) -> None:
+        """Start the searches that should follow the *written* outcomes."""
+        if any(outcome_of(attempt).hold == "topic" for attempt in written):
+            self._planner.search_now()  # to find out when the hold ends
+        if returned := {attempt.claim.topic for attempt in written if attempt.outcome is RETURNED}:
+            self._store.notify(returned)
+
+    def _submit(self, result: DispatchResult, lease_end: float) -> None:
+        """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""
+        attempts = [Attempt(claim, self.handlers[claim.topic], lease_end) for claim in result.claims]
+        self._tracker.add(attempts)
+        self._tracker.reporter.claimed(result.claims)
+        if errors := result.decode_errors:
+            for attempt in attempts:
+                if attempt.claim in errors and attempt.conclude():
+                    self._tracker.fail(attempt, errors[attempt.claim])
+            attempts = [attempt for attempt in attempts if attempt.claim not in errors]
+        self._executor.submit(attempts)
+
+    def _resolve_unwritten(self, attempts: list[Attempt]) -> None:
+        """Handle skipped outcomes: the row is locked, an earlier write succeeded, or the lease is lost."""
+        try:
+            statuses = self._store.claim_statuses([attempt.claim for attempt in attempts])
+        except Exception:
+            self._tracker.outcomes.put_back(attempts)
+            raise
+        locked = []
+        for attempt, status in zip(attempts, statuses, strict=True):
+            if status.held:
+                locked.append(attempt)
+            elif attempt.unconfirmed and status.state in attempt.unconfirmed:
+                self._tracker.mark_written(attempt, attempt.unconfirmed[status.state])
+            else:
+                self._tracker.mark_lost(attempt)
+        self._tracker.outcomes.put_back(locked, delay=LOCKED_RETRY_DELAY)
+
+    def _settle_individually(self, batch: list[Attempt]) -> None:
+        remaining = deque(batch)
+        singles = ([remaining.popleft()] for _ in batch)
+        try:
+            for attempt, error in isolate_rejected_rows(
+                singles, self._settle_and_claim, lambda error: isinstance(error, BatchRejected)
+            ):
+                self._on_rejected(attempt, error)
+        finally:
+            self._tracker.outcomes.put_back(remaining)
+
+    def _on_rejected(self, attempt: Attempt, error: Exception) -> None:
+        attempt.rejections += 1
+        if attempt.rejections > MAX_REJECTIONS:
+            self.abandon([attempt])  # otherwise the orphan search would requeue it at once
+            action = "giving up and letting the lease expire"
+        else:
+            attempt.outcome = _simplify_outcome(attempt)
+            self._tracker.outcomes.put_back([attempt], delay=LOCKED_RETRY_DELAY * 2**attempt.rejections)
+            action = "retrying with a simpler outcome"
+        claim = attempt.claim
+        extra = {"event": LogEvent.OUTCOME_REJECTED.value, **claim_fields(claim)}
+        message = "the outcome of %s %s was rejected (%s); %s"
+        log.error(message, claim.topic, claim.id, error, action, exc_info=error, extra=extra)
+
+    def _release_orphans(self, now: float) -> None:
+        released = self._store.release([attempt.claim for attempt in self._tracker.all()] + self._orphans.exempt)
+        if released:
+            self._tracker.reporter.released(released)
+            self._planner.search_now()
+        self._orphans.schedule_next(now)
+
+
+class OrphanRecovery:
+    """Schedules searches for orphans: jobs claimed by a statement whose response was lost.
+
+    Otherwise such jobs would stall for a whole lease.
+    """
+
+    def __init__(self, lease: float) -> None:
+        self.exempt: list[Claim] = []
+        """Untracked claims that were abandoned on purpose and must not be released."""
+        self._lease = lease
+        self._deadline = 0.0
+        self._next_search = 0.0
+        self._lock = threading.Lock()
+
+    def add_exempt(self, claims: list[Claim]) -> None:
+        """Add at least one claim to `exempt`. The thread that stops the worker calls this too."""
+        with self._lock:
+            # Forget leases that have certainly expired, so that the list stays bounded.
+            live = [claim for claim in self.exempt if claim.lease.until >= claims[0].claimed_at]
+            self.exempt = live + claims
+
+    def start(self, now: float) -> None:
+        """Start searching, for at most one lease. After that, the reaper finds the jobs."""
+        self._deadline, self._next_search = now + self._lease, 0.0
+
+    def is_due(self, now: float) -> bool:
+        """Return whether it is time for a search."""
+        return self._next_search <= now < self._deadline
+
+    def schedule_next(self, now: float) -> None:
+        """Schedule the next search after a successful one that started at *now*."""
+        self._deadline = min(self._deadline, now + ORPHAN_SEARCH_WINDOW)
+        self._next_search = now + ORPHAN_SEARCH_WINDOW / 4
+
+    def search_now(self) -> None:
+        """Bring the next search forward, if one is scheduled."""
+        self._next_search = 0.0
+
+
+def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
+    """Return whether a claim in the same statement would count these jobs against a limit, or miss a hold or return."""
+    needs_lock = request.limited is not None and request.limited.needs_lock
+    return needs_lock or any(outcome.hold or outcome.returned for outcome in map(outcome_of, batch))
+
+
+def _simplify_outcome(attempt: Attempt) -> Outcome:
+    """Return a rejected outcome with less data, or a generic failure if nothing can be left out."""
+    if simpler := outcome_of(attempt).simplified():
+        return simpler
+    error = RuntimeError("the database rejected the outcome; see the worker's log")
+    return retry.failure(counted_attempts(attempt.claim), attempt.handler.options, error)

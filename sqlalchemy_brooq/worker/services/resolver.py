@@ -1,0 +1,252 @@
+"""The resolver releases a blocked job once all its parents have ended, or cancels it if a required one has failed.
+
+A blocked job watches one unfinished parent at a time: ``waits_for`` names it, and it is flagged ``awaited``. However
+that parent ends, even with plain SQL, PostgreSQL adds it to the partial index ``job_awaited``. That index is the
+resolver's work list, so no event can be lost, and jobs that merely wait cost nothing. A job watches its parents in
+descending ID order and never looks back, which keeps the work linear in their number.
+
+A job whose parents or place in the FIFO order have changed is `UNRESOLVED`, as is a new one. Before it watches a
+parent, the resolver repairs what concurrent enqueues and replays cannot see of each other:
+
+- A failed parent that has a replay is replaced by that copy.
+- A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` they would wait for each other.
+  This is checked from both ends of an edge, so it does not matter which of the two jobs commits last.
+
+It also wakes the jobs that wait for a message (`messages`), and enqueues failure hooks (`hooks`).
+
+Every worker runs a resolver. None of them waits for a lock; a locked job is tried again in the next pass.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Final
+from uuid import UUID
+
+from sqlalchemy import Connection
+from sqlalchemy.exc import DBAPIError
+
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.db.errors import is_row_rejected, isolate_rejected_rows
+from sqlalchemy_brooq.db.sql import dependencies as sql
+from sqlalchemy_brooq.models import UNRESOLVED
+from sqlalchemy_brooq.producer import notify
+from sqlalchemy_brooq.producer.replays import follow_replays
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, RejectionLog, Service, ServiceConnection
+from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
+from sqlalchemy_brooq.worker.services.messages import MessageKey, MessageResolver
+from sqlalchemy_brooq.worker.wakeup import Wakeup
+
+BATCH_SIZE: Final = 200
+"""Blocked jobs per transaction."""
+MAX_STATEMENT_MILLISECONDS: Final = 2_000
+"""How long a statement for several jobs may occupy the shared connection. Its time grows with their parents."""
+REPAIR_BATCH_SIZE: Final = 1_000
+"""Blocked jobs per reaper period that are checked for a deleted parent."""
+MIN_DELAY: Final = 0.005
+MAX_DELAY: Final = 1.0
+"""Bounds of the seconds between two probes. The delay grows while nothing happens."""
+BACKOFF_FACTOR: Final = 2
+
+Cursor = tuple[UUID, UUID]
+"""The ``waits_for`` and ``id`` of a blocked job."""
+
+
+class ResolverBatch:
+    """Resolves up to *size* of the due jobs in the transaction of *connection*, and records what it did."""
+
+    def __init__(self, connection: Connection, size: int = BATCH_SIZE) -> None:
+        self._connection = connection
+        self._size = size
+        self.topics: set[str] = set()
+        """The topics with a job that was released, or that a claim may have skipped while it was locked."""
+        self.canceled: list[Any] = []
+        self.rejected: dict[UUID, Exception] = {}
+        self.repaired = 0
+        """How many jobs got another parent or place, and are due again."""
+        self._unresolved: set[UUID] = set()
+
+    def run(self, cursor: Cursor | None, lost: Sequence[UUID] = (), *, isolate: bool = False) -> Cursor | None:
+        """Resolve the jobs after *cursor*, and return the next cursor. A pass begins and ends with ``None``.
+
+        Args:
+            cursor: The last job of the previous batch.
+            lost: Watched parents that cannot appear in the work list.
+            isolate: Use savepoints to skip jobs that an application's trigger or constraint rejects.
+        """
+        connection = self._connection
+        after_parent, after_id = cursor or (MIN_ID, MIN_ID)
+        ended = connection.scalars(sql.ended_parents(), {"after_parent": after_parent, "batch": BATCH_SIZE}).all()
+        parents = sorted(id_ for id_ in {*ended, *lost, UNRESOLVED} if id_ >= after_parent)[:BATCH_SIZE]
+        after_ids = [after_id if id_ == after_parent else MIN_ID for id_ in parents]
+        parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": self._size}
+        children = connection.execute(sql.lock_children(), parameters).all()
+        ids = [child.id for child in children]
+        self._unresolved = {child.id for child in children if child.waits_for == UNRESOLVED}
+        if ids and isolate:
+            self.rejected.update(isolate_rejected_rows([ids], self._resolve_in_savepoint))
+        elif ids:
+            self._resolve(ids)
+        if ended:
+            connection.execute(sql.unflag_parents(), {"job_id": ended})
+        if len(children) == self._size:
+            return children[-1].waits_for, children[-1].id
+        return None if parents[-1] == UNRESOLVED else (parents[-1], UNRESOLVED)
+
+    def _resolve_in_savepoint(self, ids: list[UUID]) -> None:
+        with self._connection.begin_nested():
+            self._resolve(ids)
+
+    def _resolve(self, ids: list[UUID]) -> None:
+        execute = self._connection.execute
+        unresolved = self._unresolved.intersection(ids)
+        postponed = self._follow_replays(unresolved)
+        misplaced = execute(sql.misplaced_edges(), {"job_id": unresolved}).all() if unresolved else []
+        postponed |= unresolved.intersection(job_id for edge in misplaced for job_id in edge)
+        children = execute(sql.next_parents(), {"job_id": set(ids) - postponed}).all()
+        if parents := {child.parent_id for child in children if child.parent_id}:
+            flagged = {parent.id: parent.topic for parent in execute(sql.flag_parents(), {"job_id": parents})}
+            watches = {child.id: child.parent_id for child in children if child.parent_id in flagged}
+            execute(sql.watch_parents(), {"watch_id": list(watches), "watch_parent_id": list(watches.values())})
+            self.topics.update(flagged.values())
+        ready = {child.id for child in children if not (child.parent_id or child.has_unsuccessful_parent)}
+        if unsuccessful := {child.id for child in children if child.has_unsuccessful_parent}:
+            ready |= self._cancel_failed(unsuccessful)
+        if ready:
+            self.topics.update(execute(sql.release_children(), {"job_id": ready}).scalars())
+        if misplaced:  # last, so that a moved job of this batch stays unresolved
+            moved = execute(sql.move_behind_parents(), {"job_id": {edge.job_id for edge in misplaced}}).scalars().all()
+            self.topics.update(moved)
+            self.repaired += len(moved)
+
+    def _cancel_failed(self, ids: set[UUID]) -> set[UUID]:
+        """Cancel those of *ids* whose required parent has failed and has no replay. Return those that can run.
+
+        A replay does not see a child that commits after it. Canceling that child before the replay has committed would
+        leave it out of the resumed workflow.
+        """
+        execute = self._connection.execute
+        ids = ids.difference(execute(sql.lock_failed_parents(), {"job_id": ids}).scalars())
+        ids -= self._follow_replays(ids)
+        if failed := set(execute(sql.failed_children(), {"job_id": ids}).scalars()):
+            self.canceled += execute(sql.cancel_children(), {"job_id": failed})
+        return ids - failed
+
+    def _follow_replays(self, ids: set[UUID]) -> set[UUID]:
+        if changed := follow_replays(self._connection, ids):
+            self._connection.execute(sql.examine_again(), {"job_id": changed})
+            self.repaired += len(changed)
+        return changed
+
+
+class Resolver(Service):
+    """Runs a pass when woken, which a new child or the outcome of an awaited job does, or when a probe finds work.
+
+    Args:
+        connection: The connection to use.
+        config: The queue's settings.
+        reporter: Reports the canceled jobs.
+        on_ready: Wakes this worker's dispatcher, which may not receive notifications.
+    """
+
+    name = "resolver"
+    period = TRANSACTION_TIMEOUT
+
+    def __init__(
+        self,
+        connection: ServiceConnection,
+        config: Config,
+        reporter: EventReporter,
+        on_ready: Callable[[], None],
+        wakeup: Wakeup | None = None,
+    ) -> None:
+        super().__init__(wakeup)
+        self._connection = connection
+        self._reporter = reporter
+        self._on_ready = on_ready
+        self._delay = self._max_delay = min(config.poll_interval.total_seconds(), MAX_DELAY)
+        self._repair_interval = config.reaper_period.total_seconds()
+        self._repair_at = 0.0
+        self._repair_cursor = MIN_ID
+        self._rejections = RejectionLog("resolve")
+        self._batch_size = BatchSize(BATCH_SIZE)
+        self._hooks = HookEnqueuer(connection.transaction)
+
+    def rejected_hooks(self) -> list[UUID]:
+        """Return the IDs of the failed jobs whose hook the database has rejected. Any thread may call this."""
+        return list(self._hooks.rejections.job_ids)
+
+    def on_wakeup(self) -> None:
+        """Look for work again soon: producers do not notify for commits that follow closely."""
+        self._delay = MIN_DELAY
+
+    def run_once(self) -> float:
+        """Resolve all due jobs that are not locked."""
+        self._delay = min(self._delay * BACKOFF_FACTOR, self._max_delay)
+        is_due, has_blocked, has_messages, has_hooks = self._connection.fetch_all(sql.probe(), {})[0]
+        if has_messages:
+            self._resolve_messages()
+        lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
+        cursor = self._run_batch(None, lost) if is_due or lost else None
+        while cursor and not self._stopping.is_set():
+            self._on_success()
+            cursor = self._run_batch(cursor, lost)
+        if has_hooks and self._hooks.run_batch():
+            return 0.0  # one batch per iteration, so that a large bulk cancel does not hold up workflows
+        return self._delay
+
+    def _resolve_messages(self) -> None:
+        cursor: MessageKey | None = None
+        while not self._stopping.is_set():
+            with notify.transaction(self._connection.transaction) as (connection, changes):
+                batch = MessageResolver(connection)
+                cursor = batch.run(cursor)
+                changes.topics |= batch.topics
+            if batch.topics:
+                self._on_ready()
+            self._rejections.report(batch.rejected.items())
+            if cursor is None:
+                return
+            self._on_success()
+
+    def _find_lost_parents(self) -> list[UUID]:
+        """Check the next watched parents, and return those that were deleted by hand."""
+        parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
+        with self._connection.transaction() as connection:
+            parents = connection.execute(sql.watched_parents(), parameters).all()
+        self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else MIN_ID
+        self._repair_at = time.monotonic() + self._repair_interval
+        return [parent.id for parent in parents if not parent.awaited]
+
+    def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
+        size = self._batch_size.value
+        limit = MAX_STATEMENT_MILLISECONDS if size > 1 else None
+        transactions = partial(self._connection.transaction, max_milliseconds=limit)
+        try:
+            with notify.transaction(transactions) as (connection, changes):
+                batch = ResolverBatch(connection, size)
+                next_cursor = batch.run(cursor, lost, isolate=isolate)
+                changes.topics |= batch.topics
+        except DBAPIError as error:
+            if self._batch_size.reduce_after(error, "resolver: examining the parents of blocked jobs"):
+                return self._run_batch(cursor, lost, isolate=isolate)
+            if isolate or not is_row_rejected(error):
+                raise
+            return self._run_batch(cursor, lost, isolate=True)
+        self._batch_size.record_success()
+        self._report(batch)
+        return next_cursor
+
+    def _report(self, batch: ResolverBatch) -> None:
+        if batch.topics:
+            self._on_ready()
+        if batch.repaired:
+            self.wake()
+        for job in batch.canceled:
+            self._reporter.canceled(job, job.last_error)
+            self.wake()  # it may have children
+        self._rejections.report(batch.rejected.items())
