@@ -38,9 +38,10 @@ from sqlalchemy_brooq.states import CLAIMABLE, JobState
 from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import greenlet_spawn, json_deserializer, json_serializer
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics, Overrides, override_options
-from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.claiming.roundrobin import ClaimRequest, RoundRobin, limited_request
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics, override_options
+from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin, limited_request
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
@@ -51,7 +52,7 @@ from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.services.leases import Reaper
 from sqlalchemy_brooq.worker.services.messages import MessageResolver
 from sqlalchemy_brooq.worker.services.resolver import ResolverBatch
-from sqlalchemy_brooq.worker.store import CLAIM, SEARCH, DispatchResult, JobStore, Settlement
+from sqlalchemy_brooq.worker.store import CLAIM, SEARCH, ClaimRequest, DispatchResult, JobStore, Overrides, Settlement
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CRASHED: Final = "crashed"
@@ -154,7 +155,7 @@ class InlineWorker:
         )
         self._executor = _InlineExecutor(self.tracker, runner)
         served = {topic: handler for topic, handler in handlers.items() if topics is None or topic in topics}
-        self._planner = _SingleJobPlanner(served, self._executor)
+        self._planner = _SingleJobPlanner(served)
         self._dispatcher = Dispatcher(self._store, handlers, self._planner, self.tracker, self._executor, wakeup)
 
     def drain(self, limit: int) -> list[AttemptRecord]:
@@ -408,20 +409,20 @@ class _InlineTopic(LimitedTopic):
         super().__init__(name, options)
         if self.keys is not None:  # find every job, in the same order each time
             self.keys.cursors, self.keys.max_keys = dict.fromkeys(self.keys.cursors, 0), MAX_INTEGER
-            self.keys.bucket, self.keys.gaps.enabled = None, False
+            self.keys.bucket = None
             self.keys.max_unkeyed = MAX_INTEGER
 
     def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
         if self.keys is not None:
-            self.keys.next_search_at = 0.0
+            self.keys.unkeyed_searches.allowed_at = 0.0
         return self.claim_jobs(connection, want, skip, write)
 
 
 class _SingleJobPlanner(ClaimPlanner):
     """Requests a single job at a time, on demand."""
 
-    def __init__(self, handlers: Mapping[str, Handler], executor: Executor) -> None:
-        super().__init__((), LimitedTopics(), executor, poll_interval=0.0)
+    def __init__(self, handlers: Mapping[str, Handler]) -> None:
+        super().__init__((), LimitedTopics(), Prefetch(), poll_interval=0.0)
         self._handlers = handlers
         self._overrides: Overrides = {}
         self._order = RoundRobin()
@@ -439,10 +440,10 @@ class _SingleJobPlanner(ClaimPlanner):
         """Whether no job was claimed since `request_job`, and not all topics were tried."""
         return self._remaining_turns > 0
 
-    def poll(self, store: JobStore, _now: float) -> None:
+    def search(self, store: JobStore, _capacity: Capacity, _now: float) -> Collection[str]:
         """Search once for each requested job."""
         if not self.is_looking or self._has_searched:
-            return
+            return ()
         self._has_searched = True
         result = store.search(list(self._handlers))
         if result.overrides != self._overrides:
@@ -452,8 +453,9 @@ class _SingleJobPlanner(ClaimPlanner):
         locked = {topic.name for topic in self._turns if topic is not None}
         backlogs = {backlog: cursor for backlog, cursor in result.backlogs.items() if backlog.topic not in locked}
         self._order.update(backlogs, complete=True)
+        return ()
 
-    def take(self, _now: float) -> ClaimRequest | None:
+    def take(self, _capacity: Capacity, _now: float) -> ClaimRequest | None:
         """Return the request for the topic whose turn it is."""
         if not self.is_looking:
             return None

@@ -6,7 +6,7 @@ import json
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 from uuid import UUID
@@ -37,8 +37,7 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import Event, JobState, Progress
 from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, Overrides
-from sqlalchemy_brooq.worker.claiming.roundrobin import Backlog, ClaimRequest, Cursor, to_cursor
+from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
 MAX_BATCH_SIZE: Final = 500
 """The maximum number of outcomes, and of claims, in one statement."""
@@ -84,6 +83,55 @@ _VALUE_ERRORS: Final = (DataError, IntegrityError, ValueError, TypeError, Overfl
 """Raised when the server or the driver rejects a value in an outcome."""
 
 _Builder = Callable[..., Executable]
+
+Cursor = tuple[datetime, UUID]
+"""The ``available_at`` and ``id`` at which an index scan starts."""
+START: Final[Cursor] = (datetime.min.replace(tzinfo=UTC), MIN_ID)
+"""The start of the index. It precedes even ``-infinity``."""
+Overrides = Mapping[str, Mapping[str, Any]]
+"""The stored values of each override, by topic. They may be invalid."""
+
+
+class Backlog(NamedTuple):
+    """The ready jobs of one topic at one priority."""
+
+    priority: int
+    topic: str
+
+
+class Branch(NamedTuple):
+    """One index scan of a claim: up to `limit` jobs of a backlog."""
+
+    backlog: Backlog
+    limit: int
+    skip: int
+    """The number of jobs to skip because an earlier branch covers them."""
+    cursor: Cursor
+
+
+class TopicLimits(Protocol):
+    """A topic with limits, which selects the jobs of its claims itself."""
+
+    name: str
+    needs_lock: bool
+    """Whether any of the limits spans workers. Otherwise an ordinary claim is enough."""
+    counts_leases: bool
+    is_keyed: bool
+
+    def prepare(self, execute: Callable[..., Rows]) -> None:
+        """Run the statements that precede the topic's lock."""
+
+    def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
+        """Lock the topic, pass the jobs that may start to *write*, and return its rows."""
+
+
+class ClaimRequest(NamedTuple):
+    """A request for up to `want` jobs, taken from the branches in order."""
+
+    want: int
+    branches: Sequence[Branch]
+    limited: TopicLimits | None = None
+    """The only topic of the request, if it has limits."""
 
 
 class SearchResult(NamedTuple):
@@ -232,8 +280,8 @@ class JobStore:
         }
         return SearchResult(backlogs, paused, as_of, max(0.0, seconds), overrides, hold_ends_in)
 
-    def topic_statuses(self, topics: Collection[LimitedTopic]) -> Rows:
-        """Return (topic, running, checksum) for each of *topics* that has a ready job and is not paused or held."""
+    def topic_statuses(self, topics: Collection[TopicLimits]) -> Rows:
+        """Return the status of each of *topics* that has a ready job and is not paused or held."""
         names, count_leases = [topic.name for topic in topics], any(topic.counts_leases for topic in topics)
         return self.execute(TOPIC_STATUSES, limited_topic=names, count_leases=count_leases)
 
@@ -356,10 +404,8 @@ class JobStore:
             rows = ()
         return DispatchResult(unwritten, *self._load_claims(rows), sent_at, wakes_resolver)
 
-    def _claim_limited(self, topic: LimitedTopic, want: int, write: Callable[..., Rows]) -> DispatchResult:
-        if topic.keys is not None:
-            topic.keys.search_gaps(self.execute_ordered)
-            topic.keys.search_unkeyed(self.execute)
+    def _claim_limited(self, topic: TopicLimits, want: int, write: Callable[..., Rows]) -> DispatchResult:
+        topic.prepare(self.execute)
         with self._connection.transaction(timeout=self._timeout) as connection:
             sent_at = time.monotonic()
             claimed = topic.claim(connection, want, self._rejected_jobs(), partial(write, connection, topic))
@@ -370,11 +416,11 @@ class JobStore:
         now = time.monotonic()
         return {job_id for job_id, until in self._quarantine.items() if until > now}
 
-    def _claim_selected(self, connection: Connection, topic: LimitedTopic, ids: list[UUID]) -> Rows:
+    def _claim_selected(self, connection: Connection, topic: TopicLimits, ids: list[UUID]) -> Rows:
         parameters = {"worker": self._worker, "lease": self.lease, "topic_name": topic.name, "ids": ids}
-        return connection.execute(CLAIM_SELECTED if topic.keys is None else CLAIM_SELECTED_BY_KEY, parameters).all()
+        return connection.execute(CLAIM_SELECTED_BY_KEY if topic.is_keyed else CLAIM_SELECTED, parameters).all()
 
-    def _claim_each_selected(self, connection: Connection, topic: LimitedTopic, ids: list[UUID]) -> Rows:
+    def _claim_each_selected(self, connection: Connection, topic: TopicLimits, ids: list[UUID]) -> Rows:
         def claim(job_id: UUID) -> Rows:
             with connection.begin_nested():  # the topic must stay locked
                 return self._claim_selected(connection, topic, [job_id])
@@ -454,9 +500,9 @@ class JobStore:
         return rows
 
 
-def min_batch_size(capacity: int) -> int:
-    """Return how many free slots justify an immediate claim, in a worker that holds *capacity* jobs."""
-    return min(max(1, capacity // 4), MAX_BATCH_SIZE // 2)
+def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:
+    """Return the position of a job in the index. A timestamp in the year 1 may have been clamped."""
+    return (available_at, job_id) if available_at.year > 1 else START
 
 
 def mark_done(connection: Connection, claim: Claim, *, if_marked: bool) -> bool:

@@ -109,7 +109,8 @@ class Worker:
         self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
         self._shared = ServiceConnection(self._connections.get(SHARED), self._timeout())
 
-        prefetch = create_prefetch(config.prefetch, config.workers)
+        with_max_requeues = {topic for topic, handler in handlers.items() if handler.options.max_requeues is not None}
+        prefetch = create_prefetch(config.prefetch, config.workers, with_max_requeues)
         dispatcher_wakeup = Wakeup()
         self._resolver_wakeup = Wakeup()
         limited = LimitedTopics(LimitedTopic(name, handler.options) for name, handler in handlers.items())
@@ -121,16 +122,17 @@ class Worker:
         sessions = database.sessions(self._engine), database.async_sessions()
         runner = Runner(self._tracker, *sessions, serializer, self._store(SHARED))
         self._loop = HandlerLoop(loop)
-        self._executor = Executor(self._tracker, runner, self._loop, config.workers, prefetch, options.max_memory)
-        self._async_topics = frozenset(topic for topic, handler in handlers.items() if handler.is_async)
+        async_topics = {topic for topic, handler in handlers.items() if handler.is_async}
+        self._executor = Executor(
+            self._tracker, runner, self._loop, config.workers, prefetch, options.max_memory, async_topics
+        )
 
-        poll_interval = config.poll_interval.total_seconds()
-        self._planner = ClaimPlanner(handlers, limited, self._executor, poll_interval, self._unavailable_topics)
+        self._planner = ClaimPlanner(handlers, limited, prefetch, config.poll_interval.total_seconds())
         store = self._store(Dispatcher.name)
         self._dispatcher = Dispatcher(store, handlers, self._planner, self._tracker, self._executor, dispatcher_wakeup)
 
         self._loop_monitor = LoopMonitor(
-            self._loop, self._executor, self._dispatcher.check_for_jobs, enabled=bool(self._async_topics)
+            self._loop, self._executor, self._dispatcher.check_for_jobs, enabled=bool(async_topics)
         )
         self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
         self._resolver = Resolver(
@@ -140,10 +142,6 @@ class Worker:
         self._presence = Presence(self._shared, self.name, config, handlers)
         self._services = {service.name: service for service in self._create_services() if service.enabled}
         options.on_created(self.name)
-
-    def _unavailable_topics(self) -> Collection[str]:
-        held = self._executor.held_topics()
-        return held.union(self._async_topics) if self._loop.blocked else held
 
     def _create_services(self) -> list[Service]:
         """Return the background services in the order in which they start."""

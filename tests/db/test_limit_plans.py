@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, Executable, text
+from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
@@ -96,14 +94,13 @@ def test_keyed_claim_skips_scheduled_jobs(engine: Engine, fifo: bool) -> None:
 
 
 @pytest.mark.parametrize("fifo", [False, True])
-def test_keyed_claim_jumps_over_held_keys(engine: Engine, fifo: bool) -> None:
+def test_keyed_claim_visits_a_bounded_number_of_held_keys(engine: Engine, fifo: bool) -> None:
     with engine.begin() as connection:
         connection.execute(text("ALTER TABLE brooq_key SET (autovacuum_enabled = off); ANALYZE brooq_key"))
     ids = insert_jobs(engine, "pending", count=10_020, concurrency_key="generate_series::text")
     hold_keys(engine, "n::text", count=10_000)
     keys = KeyRotation("t", fifo=fifo)
-    keys.gaps.record_selection(is_crowded=True, is_full=False)
-    keys.search_gaps(partial(fetch_ordered, engine))
+    keys.max_keys = 50
     parameters = {"topic_name": "t", "want": 10, "global_limit": None, "key_limit": 1, "skip": []}
     parameters |= {**keys.search_parameters(10), "ids": ids[-20:], "worker": "w", "lease": timedelta(minutes=1)}
 
@@ -115,13 +112,5 @@ def test_keyed_claim_jumps_over_held_keys(engine: Engine, fifo: bool) -> None:
             for mode in PLAN_CACHE_MODES:
                 plan = explain(connection, limits_sql.keyed_groups(fifo=fifo), parameters, mode)
                 samples = [node for node in plan.nodes if node.get("Subplan Name") == "CTE sample"]
-                assert plan.rows == 20
-                assert plan.buffers - sum(map(pages, samples)) < 600, (mode, analyzed)
+                assert plan.buffers - sum(map(pages, samples)) < 1_000, (mode, analyzed)
                 assert explain(connection, limits_sql.claim_selected(by_key=True), parameters, mode).buffers < 600
-                assert explain(connection, limits_sql.open_keys(), parameters, mode).buffers < 5 * 10_000
-
-
-def fetch_ordered(engine: Engine, statement: Executable, **parameters: Any) -> Sequence[Any]:
-    with engine.begin() as connection:
-        connection.execute(configure_transaction(idle_timeout="0"))
-        return connection.execute(statement, parameters).all()

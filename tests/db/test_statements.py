@@ -23,8 +23,9 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.claiming.roundrobin import START, RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import (
+    START,
     ClaimStatus,
     JobStore,
     ReapedJob,

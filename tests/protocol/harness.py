@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import worker
 from sqlalchemy_brooq.worker.claiming import keyrotation, limits, planner, search
+from sqlalchemy_brooq.worker.claiming.timing import TimeBudget
 from sqlalchemy_brooq.worker.execution import steps
 from sqlalchemy_brooq.worker.services import dispatcher, leases
 from tests.protocol.changes import Change, Row, Snapshot
@@ -108,9 +108,8 @@ class Harness:
         monkeypatch.setattr(worker, "EventReporter", RecordingReporter)
         monkeypatch.setattr(dispatcher, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(planner, "time", SimpleNamespace(monotonic=self.clock))
-        for share in ("MAX_SEARCH_SHARE", "BACKLOG_SEARCH_SHARE"):
-            monkeypatch.setattr(search, share, math.inf)  # real durations mean nothing on these clocks
-        monkeypatch.setattr(keyrotation, "UNKEYED_SEARCH_SHARE", math.inf)
+        monkeypatch.setattr(TimeBudget, "spend", lambda *_: None)  # real durations mean nothing on these clocks
+        monkeypatch.setattr(search, "COOLDOWN", 0.0)
         monkeypatch.setattr(keyrotation, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))

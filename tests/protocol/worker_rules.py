@@ -93,11 +93,11 @@ class QueueModel(StoreRules):
     def dispatch(self, index: int, *, hint: bool, fault: Fault | None = None, after: int = 0) -> None:
         """Run one dispatcher iteration, which settles outcomes and claims jobs for the free slots."""
         worker, snapshot = self.workers[index], self.snapshot
-        known, free, ready = worker.known(), worker.executor.free(PREFETCH), self.ready(worker.topics)
+        known, free, ready = worker.known(), worker.executor.capacity().room(PREFETCH), self.ready(worker.topics)
         decided = {key: attempt.outcome for key, attempt in known.items() if attempt.outcome}
         unstorable = {attempt for attempt in known.values() if attempt.outcome and attempt.outcome.result == UNSTORABLE}
         if hint:
-            worker.real._planner.hint()
+            worker.real._planner.notify()
         worker.executor.submitted.clear()
         responded = worker.dispatch(fault, after)
 

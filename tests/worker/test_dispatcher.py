@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.claiming.roundrobin import START, Backlog, RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
@@ -32,6 +32,8 @@ from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.store import (
     CLAIM,
+    START,
+    Backlog,
     DispatchResult,
     JobStore,
     ReapedJob,
@@ -125,7 +127,7 @@ def test_shutdown_runs_final_orphan_search() -> None:
     wakeup, store = Wakeup(), FakeStore()
     tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeup, Wakeup(), LimitedTopics())
     executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=10)
-    planner = ClaimPlanner(["t"], LimitedTopics(), executor, 1.0)
+    planner = ClaimPlanner(["t"], LimitedTopics(), executor.prefetch, 1.0)
     dispatcher = Dispatcher(cast(JobStore, store), {}, planner, tracker, executor, wakeup)
     with pytest.raises(ConnectionError):
         dispatcher.run_once()

@@ -139,4 +139,4 @@ def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     assert len(tracker.outcomes) == 3000
     assert {outcome_of(attempt).event for attempt in attempts} == {Event.REQUEUED}
     assert executor.running() == []
-    assert executor.free() == 0
+    assert executor.capacity().room() == 0

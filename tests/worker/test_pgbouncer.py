@@ -324,7 +324,7 @@ def test_listen_falls_back_to_polling(
 def test_direct_worker_engine_receives_notifications(
     make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(search, "FAST_POLL_WINDOW", 0.0)  # otherwise fast polling could find the second job
+    monkeypatch.setattr(search, "FOLLOW_UP_DELAY", 0.0)  # otherwise the follow-up could find the second job
     pooled_engine = make_engine()
     queue = make_queue(pooled_engine, options={"worker_engine": engine}, poll_interval="1h")
     queue.handler("t")(lambda _: None)

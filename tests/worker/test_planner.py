@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import statistics
 import threading
+import time
 from collections import Counter, deque
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
@@ -20,15 +21,16 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
 from sqlalchemy_brooq.worker.claiming import planner as planner_module
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
-from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
-from sqlalchemy_brooq.worker.claiming.roundrobin import Backlog, ClaimRequest, Cursor, RoundRobin
-from sqlalchemy_brooq.worker.store import SearchResult
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.store import Backlog, ClaimRequest, Cursor, SearchResult
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 Ready = Counter[tuple[int, str]]
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
+FREE = Capacity(slots=10, running=(), waiting=(), quota=1_000, unavailable=())
 
 
 def make_claim(priority: int, topic: str, number: int = 0) -> Claim:
@@ -129,9 +131,7 @@ class Simulation:
         self.now = 0.0
         monkeypatch.setattr(planner_module, "time", SimpleNamespace(monotonic=lambda: self.now))
         monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.search.random", random.Random(0))
-        self.executor = executor = SimpleNamespace(slots=10, free=lambda _: 10, prefetch=Prefetch(), running=tuple)
-        executor.return_waiting = lambda _: None
-        self.planners = [ClaimPlanner(["t"], LimitedTopics(), cast(Any, executor), 1.0) for _ in range(workers)]
+        self.planners = [ClaimPlanner(["t"], LimitedTopics(), Prefetch(), 1.0) for _ in range(workers)]
         self.statements = self.full_searches = 0
         self.latencies: list[float] = []
         self.ready: list[tuple[float, float]] = []  # available_at, and the time of the commit
@@ -150,8 +150,6 @@ class Simulation:
             return SearchResult({}, ["t"], self.timestamp(self.now), seconds, {})
         return SearchResult(found, (), self.timestamp(self.now), seconds, {})
 
-    def topic_statuses(self, _: object) -> None: ...
-
     def timestamp(self, seconds: float) -> datetime:
         return START + timedelta(seconds=seconds)
 
@@ -161,7 +159,7 @@ class Simulation:
         if self.now >= self._notified_at + THROTTLE_INTERVAL:
             self._notified_at = self.now
             for planner in self.planners:
-                planner.hint(["t"])
+                planner.notify(["t"])
 
     def run(self, seconds: float, rate: float = 0.0) -> None:
         commits = deque(self.now + n / rate for n in range(round(seconds * rate)))
@@ -169,19 +167,19 @@ class Simulation:
             while commits and commits[0] <= self.now:
                 commits.popleft()
                 self.commit()
-            due = [planner for planner in self.planners if planner.next_delay(self.now) == 0]
+            due = [planner for planner in self.planners if planner.next_delay(FREE, self.now) == 0]
             self._random.shuffle(due)
             for planner in due:  # all of them see a job before one has claimed it
-                planner.poll(cast(Any, self), self.now)
+                planner.search(cast(Any, self), FREE, self.now)
             for planner in due:
-                if request := planner.take(self.now):
+                if request := planner.take(FREE, self.now):
                     planner.done(request, self._claim(request), self.now, self.now)
             self.now += 0.001
 
     def request(self) -> ClaimRequest:
         self.commit()
-        self.planners[0].poll(cast(Any, self), self.now)
-        request = self.planners[0].take(self.now)
+        self.planners[0].search(cast(Any, self), FREE, self.now)
+        request = self.planners[0].take(FREE, self.now)
         assert request is not None
         return request
 
@@ -206,11 +204,13 @@ def test_statements_per_job_are_bounded_in_a_fleet(monkeypatch: pytest.MonkeyPat
     assert (len(simulation.latencies), max(simulation.latencies) < 0.1) == (120, True)
 
 
-def test_polling_follows_the_arrival_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_without_a_notification_wait_for_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
     simulation.run(0.5, rate=500)
+    simulation.run(0.1)
 
-    assert statistics.median(simulation.latencies) < 0.002
+    assert len(simulation.latencies) == 250
+    assert max(simulation.latencies) < 2 * THROTTLE_INTERVAL
 
 
 def test_jobs_of_paused_topic_do_not_slow_down_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,7 +227,7 @@ def test_jobs_of_paused_topic_do_not_slow_down_the_worker(monkeypatch: pytest.Mo
 
 def test_worker_that_found_nothing_searches_once_more(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
-    simulation.planners[0].hint(["t"])
+    simulation.planners[0].notify(["t"])
     simulation.run(THROTTLE_INTERVAL - 0.002)
     simulation.ready.append((simulation.now, simulation.now))  # without a notification
 
@@ -270,17 +270,41 @@ def test_failed_claim_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> Non
     planner.done(first, None, 1.0, 1.0)
 
     assert first.want == 10
-    assert planner.take(3.0) == first
+    assert planner.take(FREE, 3.0) == first
 
 
-def test_slots_that_become_free_during_planning(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("running", "waiting", "want"), [(9, 0, 31), (10, 20, 10), (10, 21, None)])
+def test_busy_worker_refills_its_prefetched_jobs_in_batches(
+    monkeypatch: pytest.MonkeyPatch, running: int, waiting: int, want: int | None
+) -> None:
     simulation = Simulation(monkeypatch)
-    (planner,), request = simulation.planners, simulation.request()
-    planner.done(request, None, 1.0, 1.0)
-    free = iter([0, 4])
-    simulation.executor.free = lambda _: next(free)
+    (planner,) = simulation.planners = [ClaimPlanner(["t"], LimitedTopics(), Prefetch(30), 1.0)]
+    simulation.commit()
+    planner.search(cast(Any, simulation), FREE, 0.0)
+    job = cast(Any, None)
+    capacity = FREE._replace(running=[job] * running, waiting=[job] * waiting)
 
-    assert planner.take(3.0) is None
+    assert (planner.next_delay(capacity, 0.0) == 0) == (want is not None)
+    request = planner.take(capacity, 0.0)
+    assert (request and request.want) == want
+
+
+def test_locked_urgent_job_does_not_starve_the_others_on_a_slow_server() -> None:
+    locked, other = Backlog(1, "t"), Backlog(0, "u")
+    result = SearchResult(dict.fromkeys((locked, other), position(0)), (), START, 0.0, {})
+    store: Any = SimpleNamespace(search=lambda *_: result)
+    prefetch: Any = SimpleNamespace(plan=lambda backlogs, *_: (backlogs[:1], 0), end_streak=lambda: None)
+    planner, asked = ClaimPlanner(["t", "u"], LimitedTopics(), prefetch, 1.0), []
+
+    for delay in (0.0, 0.5):
+        now = time.monotonic() + delay
+        planner.search(store, FREE, now)
+        request = planner.take(FREE, now)
+        assert request is not None
+        planner.done(request, [], now, now + 0.5)
+        asked.append(request.branches[0].backlog)
+
+    assert asked == [locked, other]
 
 
 def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -294,9 +318,9 @@ def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> No
 
     thread = threading.Thread(target=stop)
     thread.start()
-    eventually(lambda: not planner._claiming)
+    eventually(lambda: planner._is_stopped)
     assert not stopped.wait(0.05)
     planner.done(request, None, 1.0, 1.0)
     assert stopped.wait(WAIT_TIMEOUT)
     thread.join()
-    assert planner.take(9.0) is None
+    assert planner.take(FREE, 9.0) is None

@@ -7,8 +7,7 @@ import time
 from collections.abc import Iterator
 from itertools import pairwise
 from statistics import median
-from types import SimpleNamespace
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import pytest
 from sqlalchemy import Engine, event, text
@@ -16,8 +15,9 @@ from sqlalchemy import Engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import fake_claim
 from sqlalchemy_brooq.worker.claiming.prefetch import MAX_JOBS, STREAK_PER_JOB, AutoPrefetch
-from sqlalchemy_brooq.worker.claiming.roundrobin import START, Backlog, RoundRobin
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.services.leases import Heartbeat, Reaper, Watchdog
+from sqlalchemy_brooq.worker.store import START, Backlog
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
@@ -110,9 +110,8 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     prefetch = AutoPrefetch(SLOTS)
     run_times = {"slower": 0.03, **{f"t{number}": 0.0002 for number in range(199)}}
     for topic, seconds in list(run_times.items()) * STREAK_PER_JOB:
-        handler = SimpleNamespace(topic=topic, options=SimpleNamespace(max_requeues=None))
         with fake_claim(topic=topic) as claim:
-            prefetch.record(cast(Any, SimpleNamespace(handler=handler, claim=claim)), seconds)
+            prefetch.record(claim, seconds)
     round_robin = RoundRobin()
     round_robin.update({Backlog(0, topic): START for topic in run_times}, complete=True)
 

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.worker.claiming.search import FAST_POLL_WINDOW
+from sqlalchemy_brooq.worker.claiming.search import FOLLOW_UP_DELAY
 from tests.support.entry_points import create_job_in_state, open_transaction
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, all_settled
@@ -307,38 +307,20 @@ WORKER_SCRIPT = """
     import sys
     import sqlalchemy_brooq as brooq
     from sqlalchemy import create_engine
-    from sqlalchemy_brooq.worker.claiming.search import SearchSchedule
 
-    # Only the end of fast polling is postponed. A longer FAST_POLL_WINDOW would also slow it down.
-    notify = SearchSchedule.notify
-    SearchSchedule.notify = lambda self, topics, now: notify(self, topics, now + float(sys.argv[3]))
-    queue = brooq.Queue(create_engine(sys.argv[1]), brooq.Config(poll_interval=sys.argv[2]))
+    queue = brooq.Queue(create_engine(sys.argv[1]), brooq.Config(poll_interval="10m"))
     queue.register("t", lambda claim: None)
     queue.run(ready=lambda: print("ready", flush=True))
 """
 
 
-@pytest.mark.slow
-def test_fast_polling_finds_throttled_jobs(
-    engine: Engine, database_url: URL, make_queue: MakeQueue, long_throttle: None
-) -> None:
-    # Both intervals are lengthened, so that neither expires on a busy machine.
-    with program(WORKER_SCRIPT, database_url, "10m", "600") as worker:
-        await_line(worker, "ready")
-        for enqueue in [
-            *entry_points(engine, make_queue(engine)).values()
-        ] * 2:  # only the first job sends a notification
-            enqueue(Job("t"))
-            eventually(all_settled(engine))
-
-
-def test_fast_poll_window_exceeds_throttle_interval() -> None:
-    assert notify.THROTTLE_INTERVAL < FAST_POLL_WINDOW
+def test_follow_up_search_comes_after_the_throttle_interval() -> None:
+    assert notify.THROTTLE_INTERVAL < FOLLOW_UP_DELAY
 
 
 @pytest.mark.slow
 def test_notification_wakes_worker_in_another_process(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
-    with program(WORKER_SCRIPT, database_url, "10m", "0") as worker:
+    with program(WORKER_SCRIPT, database_url) as worker:
         await_line(worker, "ready")
         for n, enqueue in enumerate([*entry_points(engine, make_queue(engine)).values()] * 3):
             time.sleep(notify.THROTTLE_INTERVAL)  # so that each job sends a notification

@@ -14,10 +14,10 @@ from __future__ import annotations
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import and_, any_, bindparam, case, delete, exists, false, func, select, true, type_coerce, update
-from sqlalchemy.dialects.postgresql import ARRAY, array, insert
-from sqlalchemy.sql.expression import ColumnElement, Executable, Grouping, literal_column
-from sqlalchemy.types import BigInteger, Boolean, Double, Integer, Interval, Text
+from sqlalchemy import and_, any_, bindparam, case, delete, exists, false, func, select, true, update
+from sqlalchemy.dialects.postgresql import array, insert
+from sqlalchemy.sql.expression import ColumnElement, Executable, literal_column
+from sqlalchemy.types import Boolean, Double, Integer, Interval, Text
 
 from sqlalchemy_brooq.db.sql.claim import CLAIMED, claim_cte, execution_order
 from sqlalchemy_brooq.db.sql.common import (
@@ -28,7 +28,6 @@ from sqlalchemy_brooq.db.sql.common import (
     UUID_ARRAY,
     WORKER,
     AnySelect,
-    among,
     configure_transaction,
     elapsed_seconds,
     first_rows,
@@ -53,34 +52,25 @@ from sqlalchemy_brooq.db.sql.holds import (
     key_not_held,
     next_key_free,
 )
-from sqlalchemy_brooq.models import JOB, KEY, LIMIT, PAUSE
+from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
 from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, Event, JobState
 
 _IDLE_TIMEOUT: Final = "2s"
 """How long a frozen worker keeps the lock of a topic."""
 
 _RECENT: Final = literal_column("interval '3 seconds'", Interval())
-"""How long a job that has ended counts towards the checksum of its topic. It exceeds the time between two checks."""
+"""How long a job that has ended counts towards the status of its topic. It exceeds the time between two checks."""
 _MAX_ENDED: Final = 5_000
 _MAX_NEWEST: Final = 20
-"""How many of the ended jobs, and of a topic's newest ready jobs at each priority, count towards the checksums."""
+"""How many of the ended jobs, and of a topic's newest ready jobs at each priority, count towards the statuses."""
 _MAX_SAMPLE: Final = literal_column("500", Integer())
 """Below this number of ready jobs, reading them all is cheaper than finding their keys among the scheduled jobs."""
-_MIN_CROWD: Final = literal_column("100", Integer())
-"""With more blocked keys than this, it is worth searching for the others in advance."""
-_SOON: Final = literal_column("interval '2 seconds'", Interval())
-"""A key that is free within this time does not count as blocked, because the next search might come too late."""
-_MAX_SEARCHED_KEYS: Final = literal_column("100000", Integer())
 
 _TOPIC: Final = bindparam("topic_name", type_=Text())
 _WANT: Final = bindparam("want", type_=Integer())
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
 _KEY: Final = hash_key(JOB.c.concurrency_key)
 """Keys are visited in hash order, so that ever-growing keys such as ``order-123`` cannot starve the first ones."""
-_MIN_KEY: Final = literal_column(f"'{-(2**63)}'::bigint", BigInteger())
-_IS_BLOCKED: Final = and_(
-    KEY.c.topic == _TOPIC, KEY.c.is_hold.in_([false(), true()]), KEY.c.free_at > func.now() + _SOON, applies_to_key()
-)
 
 # Unlike leaving(Event.CLAIMED), this does not let the planner use the job_ready indexes.
 _WAITING: Final = and_(JOB.c.topic == _TOPIC, ~in_states(set(JobState) - CLAIMABLE))
@@ -107,10 +97,17 @@ def resume_topic(topic: str) -> Executable:
 
 
 def topic_statuses() -> AnySelect:
-    """Select (topic, running, checksum) for the topics in ``limited_topic`` that have a ready job and may be claimed.
+    """Select the status of each topic in ``limited_topic`` that has a ready job and is not paused or held.
 
-    The checksum changes when a job of the topic becomes ready, starts or ends, or a hold on a key ends, so that another
-    job may be able to start. Running and ended jobs are only read if ``count_leases`` is true.
+    A status changes whenever another job of the topic may be able to start. Its columns are:
+
+    - ``topic``;
+    - ``running``: the number of running jobs;
+    - ``active``: a checksum of the IDs of the jobs that are running or have just ended;
+    - ``newest``: a checksum of the IDs of the newest ready jobs;
+    - ``hold_end``: when the next hold on a key ends.
+
+    Running and ended jobs are only read if ``count_leases`` is true.
     """
     limited = unnest_params("limited", {"topic": TOPIC_ARRAY})
     id_hash = func.uuid_hash(JOB.c.id, type_=Integer).label("id_hash")
@@ -128,11 +125,14 @@ def topic_statuses() -> AnySelect:
     newest = first_rows(ready.order_by(JOB.c.available_at.desc(), JOB.c.id.desc()), _MAX_NEWEST).lateral("newest")
     arrivals = select(func.sum(newest.c.id_hash).label("id_hash")).join_from(level, newest, true()).lateral("arrivals")
 
-    count = func.coalesce(activity.c.running, _ZERO)
-    hold_end = func.coalesce(next_key_free(limited.c.topic, is_hold=True), _ZERO)
-    checksum = arrivals.c.id_hash - func.coalesce(activity.c.id_hash, _ZERO) + count + hold_end
+    status = (
+        func.coalesce(activity.c.running, _ZERO).label("running"),
+        activity.c.id_hash.label("active"),
+        arrivals.c.id_hash.label("newest"),
+        next_key_free(limited.c.topic, is_hold=True).label("hold_end"),
+    )
     topics = limited.join(arrivals, true()).outerjoin(activity, activity.c.topic == limited.c.topic)
-    statuses = select(limited.c.topic, count.label("running"), checksum.label("checksum")).select_from(topics)
+    statuses = select(limited.c.topic, *status).select_from(topics)
     return statuses.where(not_paused_or_held(limited.c.topic), arrivals.c.id_hash.is_not(None))
 
 
@@ -172,20 +172,18 @@ def keyed_groups(*, fifo: bool) -> AnySelect:
     that the key and the topic may start; ``free_at``, since when the key has a token and no hold, if that is known; and
     ``is_last``: the search gave up here, after ``max_keys`` keys.
 
-    Each row also has ``now``; ``next_free_at``, when the next blocked key is free; and ``is_crowded``, whether many are
-    blocked. If there is no group, one row has only these. Times are Unix seconds.
+    Each row also has ``now`` and ``next_free_at``, when the next blocked key is free. If there is no group, one row has
+    only these two. Times are Unix seconds.
 
     The arrays ``range_priority``, ``range_after`` and ``range_until`` are the ranges of keys to search, in order. The
     search skips from key to key in the index, so a key costs the same however many jobs it has. That index also has
-    the scheduled jobs. So if few jobs are ready, the keys are taken from these instead. From a key in one of the gaps
-    that the sorted arrays ``gap_start`` and ``gap_end`` describe, the search jumps to the end of that gap.
+    the scheduled jobs. So if few jobs are ready, the keys are taken from these instead.
     """
     range_ = unnest_params("range", {"priority": INTEGER_ARRAY, "after": HASH_ARRAY, "until": HASH_ARRAY})
     can_start = and_(JOB.c.priority == range_.c.priority, _IS_DUE)
     start = select(range_.c.after.label("key"), _ZERO.label("n")).correlate(range_)
     keys = start.cte("keys", recursive=True, nesting=True)
-    after = _skip_gap(keys.c.key)
-    later = select(_KEY.label("key")).where(_IN_KEY_READY, can_start, after < _KEY, range_.c.until >= _KEY)
+    later = select(_KEY.label("key")).where(_IN_KEY_READY, can_start, keys.c.key < _KEY, range_.c.until >= _KEY)
     following = later.order_by(_KEY).limit(_ONE).correlate_except(JOB).lateral("following")
     max_keys = bindparam("max_keys", type_=Integer)
     step = select(following.c.key, keys.c.n + _ONE).join_from(keys, following, true()).where(keys.c.n < max_keys)
@@ -213,28 +211,6 @@ def keyed_groups(*, fifo: bool) -> AnySelect:
     useful = select(group).where(is_useful).limit(bindparam("max_groups", type_=Integer)).subquery("useful")
     summary = _key_summary(has_ready=select(sample).exists()).subquery("summary")
     return select(useful, summary).select_from(summary.outerjoin(useful, true()))
-
-
-def open_keys() -> AnySelect:
-    """Select an array of the keys that have a ready job and are not blocked, and the seconds that this took.
-
-    The array is NULL if most keys are open, or few are blocked. So the cost depends on the number of blocked keys.
-    """
-    blocked = select(KEY.c.key_hash).where(_IS_BLOCKED).cte("blocked").prefix_with("MATERIALIZED")
-    count = select(func.count()).select_from(blocked).scalar_subquery()
-    max_keys = case((count > _MIN_CROWD, func.least(count + count, _MAX_SEARCHED_KEYS)), else_=_ZERO)
-    level = priority_levels()
-    start = select(level.c.priority, _MIN_KEY.label("key"), max_keys.label("remaining"))
-    keys = start.cte("keys", recursive=True)
-    later = select(_KEY.label("key")).where(
-        _IN_KEY_READY, JOB.c.priority == keys.c.priority, _IS_DUE, keys.c.key < _KEY
-    )
-    following = later.order_by(_KEY).limit(_ONE).correlate_except(JOB).lateral("following")
-    step = select(keys.c.priority, following.c.key, keys.c.remaining - _ONE).join_from(keys, following, true())
-    keys = keys.union_all(step.where(keys.c.remaining > _ZERO))
-    is_open = ~among(keys.c.key, select(blocked))
-    found = case((func.min(keys.c.remaining) > _ZERO, func.array_agg(keys.c.key).filter(is_open)))
-    return select(found, elapsed_seconds())
 
 
 @cache
@@ -311,21 +287,11 @@ def _first_in_line(jobs: AnySelect, is_due: ColumnElement[bool]) -> AnySelect:
     return select(*columns).where(can_start)
 
 
-def _skip_gap(key: ColumnElement[int]) -> ColumnElement[int]:
-    """Return the end of the gap that contains *key*, or else *key*."""
-    # In a subquery, an array is parsed once instead of for each key.
-    starts, ends = (select(bindparam(name, type_=HASH_ARRAY)).scalar_subquery() for name in ("gap_start", "gap_end"))
-    end = Grouping(type_coerce(ends, ARRAY(BigInteger)))[func.width_bucket(key, starts)]
-    return func.greatest(key, end)
-
-
 def _key_summary(has_ready: ColumnElement[bool]) -> AnySelect:
     next_token = case((has_ready, next_key_free(_TOPIC, is_hold=False)))
-    blocked = select(KEY.c.free_at).where(_IS_BLOCKED).order_by(KEY.c.is_hold, KEY.c.free_at)
     return select(
         to_seconds(func.statement_timestamp()).label("now"),
         func.least(next_key_free(_TOPIC, is_hold=True), next_token, type_=Double).label("next_free_at"),
-        blocked.offset(_MIN_CROWD).limit(_ONE).scalar_subquery().is_not(None).label("is_crowded"),
     )
 
 

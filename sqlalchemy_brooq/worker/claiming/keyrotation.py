@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 import time
 from collections import Counter
@@ -16,16 +15,19 @@ from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.states import PRIORITIES
-from sqlalchemy_brooq.worker.claiming.keygaps import MAX_KEY, MIN_KEY, KeyGaps
+from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
 from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
 
 CONTINUE_DELAY: Final = 0.05
-"""Seconds before a claim is continued that met locked jobs, or too many keys whose jobs cannot start."""
+"""Seconds before retrying a claim that has skipped locked jobs, or has stopped after `KeyRotation.max_keys` keys."""
 MAX_UNKEYED_JOBS: Final = 250
 """How many jobs without a key are looked up in advance."""
 UNKEYED_SEARCH_SHARE: Final = 0.03
-"""The share of time that looking them up may take."""
-KEY_COUNT: Final = 2**64
+"""The share of the time that looking them up may take. No index has only the jobs without a key."""
+MAX_UNKEYED_SEARCH_DELAY: Final = 20.0
+MIN_KEY, MAX_KEY = -(2**63), 2**63 - 1
+"""The range of the hashes of keys."""
+KEY_COUNT: Final = MAX_KEY - MIN_KEY + 1
 
 SPEND_KEY_TOKENS: Final = holds_sql.spend_key_tokens()
 
@@ -39,7 +41,6 @@ class KeyRotation:
     def __init__(self, topic: str, *, fifo: bool, rate_limit: str | None = None) -> None:
         self._topic = topic
         self.bucket = TokenBucket(rate_limit, None) if rate_limit else None
-        self.gaps = KeyGaps(topic)
         self._keyed_groups = limits_sql.keyed_groups(fifo=fifo)
         self._unkeyed_groups = limits_sql.unkeyed_groups(fifo=fifo)
         self._find_unkeyed = limits_sql.find_unkeyed(fifo=fifo)
@@ -49,35 +50,32 @@ class KeyRotation:
         self.max_keys = 1_000
         """How many keys a selection visits in a row. It bounds the time for which the topic is locked."""
         self.max_unkeyed = MAX_UNKEYED_JOBS
-        self.next_search_at = 0.0
-        """When `search_unkeyed` may run its query again."""
-        self.continue_at = math.inf
+        self.unkeyed_searches = TimeBudget(UNKEYED_SEARCH_SHARE, MAX_UNKEYED_SEARCH_DELAY)
+        self.continue_at: float | None = None
         """When to select again, because the latest selection may have overlooked jobs, or a key becomes free."""
         self._has_changed = True  # whether a key may have become free since the latest selection
         self._selected: dict[UUID, Any] = {}  # the group of each job in the latest selection
-        self._selected_at, self._next_free_at = 0.0, math.inf  # on the database's clock
+        self._selected_at = 0.0  # on the database's clock
+        self._next_free_at: float | None = None  # when the next blocked key is free, on the same clock
         self._clock_offset = 0.0  # converts such a time to a monotonic one
         self._unvisited: dict[int, int] = {}  # by priority, the length of the range not searched since the last change
 
     def mark_changed(self) -> None:
         """Look at every key again."""
-        self._has_changed = self.gaps.is_outdated = True
-
-    def search_gaps(self, execute: Callable[..., Rows]) -> None:
-        """Find the ranges of keys that selections can jump over, if many keys are blocked and it is time to."""
-        if self.gaps.search(execute, self._interval):
-            self._has_changed = True
+        self._has_changed = True
 
     def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
-        """Look up the next jobs without a key, if it is time to. This can be slow, so it precedes the lock.
+        """Look up the next jobs without a key, if the time budget allows.
 
-        An outdated list can delay jobs, but not break their order: those that it lacks were enqueued later.
+        An outdated list can delay jobs, but not break their order: the jobs that it lacks were enqueued later.
         """
         started_at = time.monotonic()
-        self.continue_at = self.next_search_at if started_at < self.next_search_at else math.inf
-        if started_at >= self.next_search_at:
-            [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=self.max_unkeyed)
-            self.next_search_at = started_at + seconds / UNKEYED_SEARCH_SHARE
+        if started_at < self.unkeyed_searches.allowed_at:
+            self.continue_at = self.unkeyed_searches.allowed_at
+            return
+        self.continue_at = None
+        [(self._unkeyed, seconds)] = execute(self._find_unkeyed, topic_name=self._topic, want=self.max_unkeyed)
+        self.unkeyed_searches.spend(seconds, started_at + seconds)
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
         """Return the jobs to claim, and move the cursors past their keys."""
@@ -87,19 +85,15 @@ class KeyRotation:
         started_at = time.monotonic()
         rows = connection.execute(self._keyed_groups, parameters).all()
         groups, summary = [row for row in rows if row.key is not None], rows[0]
-        if summary.now >= self._next_free_at:
-            has_changed = self.gaps.is_outdated = True
-        if has_changed:
+        if has_changed or is_due(self._next_free_at, summary.now):
             self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
         self._selected_at, self._clock_offset = summary.now, started_at - summary.now
-        self._next_free_at = math.inf
+        self._next_free_at = None
         if summary.next_free_at is not None:
             self._continue_when_free(summary.next_free_at)
         if self._unkeyed:
             groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
         jobs, stops = self._rank(groups)
-        self.gaps.record_selection(is_crowded=summary.is_crowded, is_full=len(jobs) >= parameters["want"])
-        self.continue_at = min(self.continue_at, self.gaps.search_at)
         if not (groups and (slots := groups[0].topic_slots)):
             return []
         selected, postponed = jobs[:slots], jobs[slots:]
@@ -108,9 +102,9 @@ class KeyRotation:
         # Where the search gave up and all that it found was selected, continue after the last key that it visited.
         for priority in stops.keys() - {group.priority for _, group in postponed}:
             self.cursors[priority] = stops[priority]
-            self._unvisited[priority] -= (stops[priority] - origins[priority]) % KEY_COUNT or KEY_COUNT
+            self._unvisited[priority] -= _distance(origins[priority], stops[priority])
             if self._unvisited[priority] > 0:
-                self.continue_at = min(self.continue_at, time.monotonic() + CONTINUE_DELAY)
+                self.continue_at = earliest(self.continue_at, time.monotonic() + CONTINUE_DELAY)
         return list(self._selected)
 
     def spend_tokens(self, connection: Connection, claimed: Rows) -> None:
@@ -135,22 +129,17 @@ class KeyRotation:
         arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
         return {
             **arrays,
-            **self.gaps.parameters(),
             "max_keys": self.max_keys,
             "max_groups": want + len(ranges),  # each may end without a job
             "key_burst": min(int(self.bucket.burst), want) if self.bucket else None,
-            "key_interval": self._interval,
+            "key_interval": self.bucket.interval if self.bucket else None,
         }
 
-    @property
-    def _interval(self) -> float | None:
-        return self.bucket.interval if self.bucket else None
-
     def _continue_when_free(self, free_at: float) -> None:
-        self._next_free_at = min(self._next_free_at, free_at)
+        self._next_free_at = earliest(self._next_free_at, free_at)
         if self.bucket is not None:
             free_at = self.bucket.refilled_at(free_at - self.bucket.interval)
-        self.continue_at = min(self.continue_at, free_at + self._clock_offset)
+        self.continue_at = earliest(self.continue_at, free_at + self._clock_offset)
 
     def _key_slots(self, group: Any) -> int:
         slots: int = group.key_slots
@@ -176,6 +165,11 @@ class KeyRotation:
             if group.is_last:
                 stops[group.priority] = group.key
         return [(job_id, group) for _, job_id, group in sorted(ranked, key=lambda job: job[0])], stops
+
+
+def _distance(start: int, end: int) -> int:
+    """Return how many hashes follow *start* up to *end*. The rotation wraps around, so equal ones mean a full turn."""
+    return end - start if end > start else end - start + KEY_COUNT
 
 
 def _spent_until(group: Any, bucket: TokenBucket) -> float:

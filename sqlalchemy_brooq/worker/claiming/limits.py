@@ -9,12 +9,11 @@ An override can give limits to any topic while the worker runs. The topic then g
 
 from __future__ import annotations
 
-import math
 import random
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import Connection
@@ -25,25 +24,23 @@ from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.models.overrides import apply_override, describe_limits, split_override
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.claiming.keyrotation import CONTINUE_DELAY, KeyRotation
+from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
 from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
+from sqlalchemy_brooq.worker.store import Overrides
 
 MIN_LOCK_RETRY_DELAY: Final = 0.002
 """Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
 CHECK_INTERVAL: Final = 0.5
 """Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
-MAX_CHECK_SHARE: Final = 0.2
-"""The share of time that these checks may take."""
-MAX_REPEAT_DELAY: Final = 2.0
-"""The most seconds by which `repeat_at` delays work, however slow it was."""
+CHECK_SHARE: Final = 0.2
+"""The share of the time that these checks may take."""
+MAX_CHECK_DELAY: Final = 2.0
 RECLAIM_INTERVAL: Final = 5.0
 """Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
 
 LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
 NEXT_JOBS: Final = limits_sql.next_jobs()
-
-Overrides: TypeAlias = Mapping[str, Mapping[str, Any]]
-"""The stored values of each override, by topic. They may be invalid."""
 
 
 def override_options(options: ResolvedOptions, override: Mapping[str, Any] | None) -> ResolvedOptions:
@@ -56,16 +53,11 @@ def has_key_limit(options: ResolvedOptions) -> bool:
     return any(getattr(options, name) for name in KEY_LIMITS)
 
 
-def repeat_at(started_at: float, finished_at: float, share: float) -> float:
-    """Return when to repeat some work so that it takes only this *share* of the time, within `MAX_REPEAT_DELAY`."""
-    return min(started_at + (finished_at - started_at) / share, finished_at + MAX_REPEAT_DELAY)
-
-
 class LimitedTopics:
     """The limited topics of a worker, and which of them are worth a claim. Times are monotonic seconds.
 
-    Such a claim takes several statements, and often finds that no job may start. So a keyed topic is claimed
-    only after something has changed: a job has ended here, or one statement for all topics shows a new checksum.
+    Such a claim takes several statements, and often finds that no job may start. So a topic is claimed only after
+    a change: one of its jobs has ended here, or the *check*, one statement for all topics, shows a new status.
 
     Args:
         topics: All topics of the worker, with the options from their code.
@@ -77,23 +69,24 @@ class LimitedTopics:
         self._declared = {topic.name: topic.options for topic in declared}
         self._overrides: Overrides = {}
         self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
-        self._checksums: dict[str, object] = {}  # of the topics that have ready jobs; None if unknown
+        self._statuses: dict[str, object] = {}  # of the topics that have ready jobs; None until the next check
         self._notified_until: dict[str, float] = {}
-        self._checked_at = -math.inf
-        self._check_at = self._check_allowed_at = self._reclaim_at = 0.0
+        self._checks = TimeBudget(CHECK_SHARE, MAX_CHECK_DELAY)
+        self._checked_at = self._check_at = self._reclaim_at = 0.0
 
     def __contains__(self, name: str) -> bool:
         return name in self._topics
 
     @property
-    def check_due_at(self) -> float:
+    def check_at(self) -> float | None:
         """When `check` has something to do."""
-        return max(self._check_at, self._check_allowed_at) if self._checksums else math.inf
+        return max(self._check_at, self._checks.allowed_at) if self._statuses else None
 
-    def has_work(self, now: float) -> bool:
+    def has_work(self) -> bool:
         """Return whether a topic has ready jobs, as far as is known, or is about to be claimed."""
+        now = time.monotonic()
         with self._lock:
-            return bool(self._checksums) or any(topic.due_at <= now for topic in self._topics.values())
+            return bool(self._statuses) or any(is_due(topic.due_at, now) for topic in self._topics.values())
 
     def follow(self, overrides: Overrides) -> list[str]:
         """Apply the current *overrides*, and return the topics for which they have changed."""
@@ -107,10 +100,10 @@ class LimitedTopics:
             with self._lock:
                 if topic.has_limits:
                     self._topics[name] = topic
-                    self._checksums[name] = None
+                    self._statuses[name] = None
                 else:
                     self._topics.pop(name, None)
-                    self._checksums.pop(name, None)
+                    self._statuses.pop(name, None)
             _log_override(name, overrides.get(name, {}))
         return changed
 
@@ -119,38 +112,39 @@ class LimitedTopics:
         with self._lock:
             for name in self._topics.keys() & names:
                 self._notified_until[name] = until
-                if name in self._checksums:
-                    self._checksums[name] = None
+                if name in self._statuses:
+                    self._statuses[name] = None
 
     def update(self, ready: Collection[str], *, complete: bool) -> None:
         """Note the topics in which a search has found *ready* jobs. If it was *complete*, the others have none."""
         with self._lock:
             if complete:
-                self._checksums = {name: checksum for name, checksum in self._checksums.items() if name in ready}
+                self._statuses = {name: status for name, status in self._statuses.items() if name in ready}
             for name in self._topics.keys() & ready:
-                is_unknown = self._checksums.setdefault(name, None) is None
-                if is_unknown or self._checked_at < self._notified_until.get(name, -math.inf):
+                is_unknown = self._statuses.setdefault(name, None) is None
+                if is_unknown or self._checked_at < self._notified_until.get(name, 0.0):
                     self._check_at = 0.0
 
     def check(self, fetch_statuses: Callable[[Collection[LimitedTopic]], Rows]) -> None:
         """Request a claim for each topic that has changed, if it is time to. See `JobStore.topic_statuses`."""
         started_at = time.monotonic()
         with self._lock:
-            if started_at < self.check_due_at:
+            if not is_due(self.check_at, started_at):
                 return
             self._checked_at, self._check_at = started_at, started_at + CHECK_INTERVAL
-            topics = [self._topics[name] for name in self._checksums]
+            topics = [self._topics[name] for name in self._statuses]
         try:
             statuses = {status.topic: status for status in fetch_statuses(topics)}
         finally:  # a check that keeps timing out must leave time for claims
-            self._check_allowed_at = repeat_at(started_at, time.monotonic(), MAX_CHECK_SHARE)
+            now = time.monotonic()
+            self._checks.spend(now - started_at, now)
         with self._lock:
             for topic in topics:
                 self._compare(topic, statuses.get(topic.name))
             if started_at >= self._reclaim_at:
                 self._reclaim_at = started_at + RECLAIM_INTERVAL
                 ready = [topic for topic in self._topics.values() if topic.name in statuses]
-                if waiting := [topic for topic in ready if topic.due_at == math.inf]:
+                if waiting := [topic for topic in ready if topic.due_at is None]:
                     waiting[0].request_claim()
 
     def release(self, names: Iterable[str]) -> None:
@@ -160,26 +154,27 @@ class LimitedTopics:
                 for name in self._topics.keys() & names:
                     self._topics[name].mark_changed()
 
-    def requested(self) -> list[LimitedTopic]:
-        """Return the topics that are worth a claim now or later, in the order in which to serve them."""
+    def requested(self) -> list[tuple[LimitedTopic, float]]:
+        """Return the topics that are worth a claim, and when, in the order in which to serve them."""
         now = time.monotonic()
         with self._lock:
-            topics = [topic for topic in self._topics.values() if topic.due_at < math.inf]
-        return sorted(topics, key=lambda topic: max(topic.due_at, now))
+            topics = [(topic, due_at) for topic in self._topics.values() if (due_at := topic.due_at) is not None]
+        return sorted(topics, key=lambda each: max(each[1], now))
 
-    def end_claim(self, topic: LimitedTopic, *, again: bool) -> None:
-        """Move *topic* behind the others, and request another claim if *again*."""
+    def end_claim(self, name: str, *, again: bool) -> None:
+        """Move the topic *name* behind the others, and request another claim if *again*."""
         with self._lock:
-            self._topics[topic.name] = self._topics.pop(topic.name)
+            topic = self._topics[name] = self._topics.pop(name)
         if again:
             topic.mark_changed()
 
     def _compare(self, topic: LimitedTopic, status: Any) -> None:
         if status is None:
-            self._checksums.pop(topic.name, None)
-        elif topic.keys is None or status.checksum != self._checksums.get(topic.name):  # only keys hide ready jobs
-            self._checksums[topic.name] = status.checksum
-            if status.running < (topic.options.global_concurrency or math.inf):
+            self._statuses.pop(topic.name, None)
+        elif topic.keys is None or status != self._statuses.get(topic.name):  # only keys hide ready jobs
+            self._statuses[topic.name] = status
+            limit = topic.options.global_concurrency
+            if limit is None or status.running < limit:
                 topic.mark_changed()
 
 
@@ -203,24 +198,25 @@ class LimitedTopic:
         self.keys = None
         if has_key_limit(options):
             self.keys = KeyRotation(name, fifo=options.fifo, rate_limit=options.key_rate_limit)
+        self.is_keyed = self.keys is not None
         self._bucket = TokenBucket(options.rate_limit, options.rate_burst) if options.rate_limit else None
         self.counts_leases = bool(options.global_concurrency or self.keys)
         self.needs_lock = bool(self.counts_leases or self._bucket)
         """Whether any of the limits spans workers."""
         self.has_limits = self.needs_lock or options.local_concurrency is not None
-        self._requested_at = math.inf
+        self._requested_at: float | None = None
         self._refilled_at = 0.0
         self._lock_failures = 0
         self._locked_jobs: set[UUID] = set()
 
     @property
-    def due_at(self) -> float:
-        """When to claim next; infinite if there is no reason to."""
-        return max(self._requested_at, self._refilled_at)
+    def due_at(self) -> float | None:
+        """When to claim next; ``None`` if there is no reason to."""
+        return None if self._requested_at is None else max(self._requested_at, self._refilled_at)
 
-    def request_claim(self, at: float = 0.0) -> None:
+    def request_claim(self, at: float | None = 0.0) -> None:
         """Claim no later than *at*, or as soon afterwards as the rate limit allows."""
-        self._requested_at = min(self._requested_at, at)
+        self._requested_at = earliest(self._requested_at, at)
 
     def mark_changed(self) -> None:
         """Claim as soon as possible, and look at every key again."""
@@ -230,7 +226,12 @@ class LimitedTopic:
 
     def clear_request(self) -> None:
         """Note that the requested claim is about to start."""
-        self._requested_at = math.inf
+        self._requested_at = None
+
+    def prepare(self, execute: Callable[..., Rows]) -> None:
+        """Run the statement that can be slow, and therefore precedes the lock."""
+        if self.keys is not None:
+            self.keys.search_unkeyed(execute)
 
     def claim(self, connection: Connection, want: int, skip: set[UUID], write: Callable[[list[UUID]], Rows]) -> Rows:
         """Claim as many jobs as the limits allow, and return the rows from *write*.
@@ -281,7 +282,7 @@ class LimitedTopic:
             self.request_claim(self.keys.continue_at)
         if missed := set(ids).difference(row.id for row in claimed):
             self.request_claim(time.monotonic() + CONTINUE_DELAY)
-        elif self._locked_jobs:  # no checksum changes if the transaction that has locked them is rolled back
+        elif self._locked_jobs:  # the status does not change if the transaction that has locked them is rolled back
             self.request_claim(time.monotonic() + CHECK_INTERVAL)
         self._locked_jobs = self._locked_jobs | missed if missed else set()
         return claimed

@@ -6,15 +6,13 @@ ordinary jobs, and starts over whenever something else happens. A lost bet then 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Sequence
 from itertools import takewhile
 from statistics import fmean
-from typing import Final, Literal
+from typing import Final, Literal, Protocol
 
-from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.worker.claiming.roundrobin import Backlog
-from sqlalchemy_brooq.worker.execution.attempt import Attempt
+from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.worker.store import Backlog
 
 TARGET_WAIT: Final = 0.04
 """Seconds within which an automatically prefetched job is expected to start. Slower topics are not prefetched."""
@@ -30,11 +28,18 @@ MAX_SAMPLES: Final = 20
 MIN_RUN_TIME: Final = 1e-6
 
 
+class LocalJob(Protocol):
+    """A job that the worker has claimed, and that runs or waits for a slot."""
+
+    claim: Claim
+    started_at: float
+
+
 class Prefetch:
     """A fixed number of jobs may wait for a slot, of any topic and for any length of time."""
 
-    max_wait = math.inf
-    """Seconds after which a waiting job is returned."""
+    max_wait: float | None = None
+    """Seconds after which a waiting job is returned, if there is a limit."""
     equal_shares = False
     """Whether a backlog may get no more than its share of a claim that prefetches."""
 
@@ -42,72 +47,78 @@ class Prefetch:
         self.count = count
         """How many jobs may wait regardless of their topics."""
 
-    def may_wait(self, _attempt: Attempt) -> bool:
-        """Return whether an attempt may wait for a slot."""
+    def may_wait(self, _claim: Claim) -> bool:
+        """Return whether a job may wait for a slot."""
         return True
 
     def end_streak(self) -> None:
         """Note that the next jobs may not be like the previous ones."""
 
-    def observe(self, attempt: Attempt) -> None:
-        """Note that *attempt* was claimed."""
+    def observe(self, claim: Claim) -> None:
+        """Note that a job was claimed."""
 
-    def record(self, attempt: Attempt, seconds: float) -> None:
-        """Note that *attempt* has occupied its slot for this many *seconds*."""
+    def record(self, claim: Claim, seconds: float) -> None:
+        """Note that a job has occupied its slot for this many *seconds*."""
 
     def plan(
-        self, backlogs: Sequence[Backlog], _running: Collection[Attempt], _now: float
+        self, backlogs: Sequence[Backlog], _running: Collection[LocalJob], _now: float
     ) -> tuple[Sequence[Backlog], int]:
         """Return the first of *backlogs* that one claim may serve, and how many jobs may then wait for a slot."""
         return backlogs, self.count
 
 
 class AutoPrefetch(Prefetch):
-    """As many jobs may wait as the *slots* are expected to start within `TARGET_WAIT`, and the streak allows."""
+    """As many jobs may wait as the *slots* are expected to start within `TARGET_WAIT`, and the streak allows.
+
+    Args:
+        slots: The worker's slots.
+        with_max_requeues: The topics that have ``max_requeues``.
+    """
 
     max_wait = MAX_WAIT
     equal_shares = True  # otherwise the slowest topic could get all that the average allows
 
-    def __init__(self, slots: int) -> None:
+    def __init__(self, slots: int, with_max_requeues: Collection[str] = ()) -> None:
         super().__init__()
+        self._with_max_requeues = with_max_requeues
         self._slots = slots
         self._run_times: dict[str, float] = {}
         self._samples: dict[str, int] = {}
         self._streak = 0
         self._priority = 0
 
-    def may_wait(self, attempt: Attempt) -> bool:
+    def may_wait(self, claim: Claim) -> bool:
         """Return whether the job is ordinary: it is small, and a crash of the process would only delay it by a lease.
 
         A crash requeues every claimed job. That counts towards ``max_requeues``, adds a delay from the second time on,
         and can outlast ``expires_at``.
         """
-        state = claim_state(attempt.claim)
-        has_max_requeues = attempt.handler.options.max_requeues is not None
-        is_at_risk = has_max_requeues or attempt.claim.requeues > 0 or state.expires_at is not None
+        state = claim_state(claim)
+        has_max_requeues = claim.topic in self._with_max_requeues
+        is_at_risk = has_max_requeues or claim.requeues > 0 or state.expires_at is not None
         return not is_at_risk and state.size <= MAX_JOB_SIZE
 
     def end_streak(self) -> None:
         """Claim only for free slots, until a new streak has earned more."""
         self._streak = 0
 
-    def observe(self, attempt: Attempt) -> None:
+    def observe(self, claim: Claim) -> None:
         """End the streak unless the job is ordinary and has the same priority. More urgent jobs may follow."""
-        if attempt.claim.priority != self._priority or not self.may_wait(attempt):
-            self._priority = attempt.claim.priority
+        if claim.priority != self._priority or not self.may_wait(claim):
+            self._priority = claim.priority
             self.end_streak()
 
-    def record(self, attempt: Attempt, seconds: float) -> None:
+    def record(self, claim: Claim, seconds: float) -> None:
         """Update the streak and the topic's average. Without a lock, an update may be lost, which does not matter."""
-        if self.may_wait(attempt):
-            self._streak = self._streak + 1 if attempt.claim.priority == self._priority else 0
-            topic = attempt.handler.topic
+        if self.may_wait(claim):
+            self._streak = self._streak + 1 if claim.priority == self._priority else 0
+            topic = claim.topic
             samples = self._samples[topic] = min(self._samples.get(topic, 0) + 1, MAX_SAMPLES)
             average = self._run_times.get(topic, seconds)
             self._run_times[topic] = average + (seconds - average) / samples
 
     def plan(
-        self, backlogs: Sequence[Backlog], running: Collection[Attempt], now: float
+        self, backlogs: Sequence[Backlog], running: Collection[LocalJob], now: float
     ) -> tuple[Sequence[Backlog], int]:
         """Prefetch from the fast backlogs that are next in turn. A slow one gets its turn once a slot is free."""
         earned = min(self._streak // STREAK_PER_JOB, MAX_JOBS)
@@ -118,14 +129,14 @@ class AutoPrefetch(Prefetch):
         free_slots = self._slots - len(running)
         if not fast or (len(fast) < len(peers) and len(fast) < free_slots):
             return backlogs, 0
-        finishing = sum(self._is_fast(each.handler.topic) and now - each.started_at < TARGET_WAIT for each in running)
+        finishing = sum(self._is_fast(each.claim.topic) and now - each.started_at < TARGET_WAIT for each in running)
         run_time = max(fmean([self._run_times[backlog.topic] for backlog in fast]), MIN_RUN_TIME)
         return fast, min(int((free_slots + finishing) * TARGET_WAIT / run_time), earned)
 
     def _is_fast(self, topic: str) -> bool:
-        return self._run_times.get(topic, math.inf) <= TARGET_WAIT
+        return topic in self._run_times and self._run_times[topic] <= TARGET_WAIT
 
 
-def create_prefetch(setting: int | Literal["auto"], slots: int) -> Prefetch:
+def create_prefetch(setting: int | Literal["auto"], slots: int, with_max_requeues: Collection[str]) -> Prefetch:
     """Return the policy for the setting ``prefetch``."""
-    return AutoPrefetch(slots) if setting == "auto" else Prefetch(setting)
+    return AutoPrefetch(slots, with_max_requeues) if setting == "auto" else Prefetch(setting)

@@ -5,50 +5,16 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from datetime import UTC, datetime
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, NamedTuple
-from uuid import UUID
+from typing import Final
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.states import PRIORITIES
-from sqlalchemy_brooq.util.uuid7 import MIN_ID
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic
+from sqlalchemy_brooq.worker.store import START, Backlog, Branch, ClaimRequest, Cursor, TopicLimits, to_cursor
 
 SPARE_TOPICS: Final = 8
 """How many more topics than jobs a request has at one priority, in case other workers have emptied some."""
-
-Cursor = tuple[datetime, UUID]
-"""The ``available_at`` and ``id`` at which an index scan starts."""
-START: Final[Cursor] = (datetime.min.replace(tzinfo=UTC), MIN_ID)
-"""The start of the index. It precedes even ``-infinity``."""
-
-
-class Backlog(NamedTuple):
-    """The ready jobs of one topic at one priority."""
-
-    priority: int
-    topic: str
-
-
-class Branch(NamedTuple):
-    """One index scan of a claim: up to `limit` jobs of a backlog."""
-
-    backlog: Backlog
-    limit: int
-    skip: int
-    """The number of jobs to skip because an earlier branch covers them."""
-    cursor: Cursor
-
-
-class ClaimRequest(NamedTuple):
-    """A request for up to `want` jobs, taken from the branches in order."""
-
-    want: int
-    branches: Sequence[Branch]
-    limited: LimitedTopic | None = None
-    """The only topic of the request, if it has limits."""
 
 
 class RoundRobin:
@@ -116,14 +82,9 @@ class RoundRobin:
                 self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
 
 
-def limited_request(topic: LimitedTopic, want: int) -> ClaimRequest:
+def limited_request(topic: TopicLimits, want: int) -> ClaimRequest:
     """Return a request for *want* jobs of a *topic* with limits, at any priority."""
     return RoundRobin([topic.name]).request(want)._replace(limited=topic)
-
-
-def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:
-    """Return the position of a job in the index. A timestamp in the year 1 may have been clamped."""
-    return (available_at, job_id) if available_at.year > 1 else START
 
 
 def _find_emptied(request: ClaimRequest, claims: Iterable[Claim]) -> set[Backlog]:

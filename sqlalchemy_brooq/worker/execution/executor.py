@@ -19,18 +19,13 @@ from sqlalchemy_brooq.models.outcomes import RELEASED, RETURNED
 from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import resident_memory
+from sqlalchemy_brooq.worker.claiming.planner import Capacity
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.execution.runner import Runner
 
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
-LINGER_STEPS: Final = (0.002, 0.004, 0.008, 0.016)
-"""Seconds between the checks of `Executor.linger`."""
-MIN_LINGER_RUN_TIME: Final = 0.0005
-"""Seconds. Quicker handlers finish many jobs during one statement, so their batches are large without lingering."""
-BUSY_CPU_SHARE: Final = 0.6
-"""The share of one core above which the process counts as busy."""
 
 StartTask = Callable[[asyncio.AbstractEventLoop], asyncio.Task[None]]
 
@@ -47,6 +42,7 @@ class Executor:
         slots: Maximum number of concurrent handlers.
         prefetch: Decides how many attempts may wait for a slot. By default, none may.
         max_memory: Resident memory of the process, in bytes, above which no further attempt starts.
+        async_topics: The topics whose jobs cannot start while the event loop is blocked.
     """
 
     def __init__(
@@ -57,6 +53,7 @@ class Executor:
         slots: int,
         prefetch: Prefetch | None = None,
         max_memory: int | None = None,
+        async_topics: Collection[str] = (),
     ) -> None:
         self._tracker = tracker
         self._reporter = tracker.reporter
@@ -65,6 +62,7 @@ class Executor:
         self.slots = slots
         self.prefetch = prefetch or Prefetch()
         self._max_memory = max_memory
+        self._async_topics = async_topics
         self._threads = DaemonThreadPool("handler")
         # Each attempt gets a copy of the context in which the queue was started.
         self._context = contextvars.copy_context()
@@ -78,7 +76,6 @@ class Executor:
         self._admitting = True
         self._halted = False
         self._forced = False
-        self._should_linger = False
         self._loop_failed = False
         self._waits_for_given_up = True
         self._closed = False
@@ -96,27 +93,19 @@ class Executor:
         """Whether all handlers can still run."""
         return not (self._halted or self._loop_failed) and self._loop.alive
 
-    def free(self, prefetch: int = 0) -> int:
-        """Return how many more attempts can be submitted, if *prefetch* of them may wait for a slot."""
+    def capacity(self) -> Capacity:
+        """Return how many more attempts can be submitted, and of which topics."""
         with self._condition:
-            free = min(self.slots + prefetch - len(self._running) - len(self._waiting), max(self.quota, 0))
-            return free if self._admitting and self.healthy else 0
+            quota = self.quota if self._admitting and self.healthy else 0
+            unavailable = self._held_topics()
+            if self._loop.blocked:
+                unavailable.update(self._async_topics)
+            return Capacity(self.slots, tuple(self._running), tuple(self._waiting), quota, unavailable)
 
     def limit_total(self, attempts: int) -> None:
         """Accept at most this many *attempts*, including those submitted so far. Call this only once."""
         with self._condition:
             self.quota -= sys.maxsize - attempts
-
-    def count(self, topic: str) -> int:
-        """Return how many attempts of *topic* occupy a slot or wait for one."""
-        with self._condition:
-            return sum(attempt.handler.topic == topic for attempt in (*self._running, *self._waiting))
-
-    def held_topics(self) -> set[str]:
-        """Return the topics that an outcome holds which has not been written yet, so that claims do not see it."""
-        with self._condition:
-            self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
-            return {attempt.handler.topic for attempt in self._holding}
 
     def running(self) -> list[Attempt]:
         """Return the attempts whose handlers are running, including those that were given up."""
@@ -132,7 +121,7 @@ class Executor:
         now = time.monotonic()
         for attempt in attempts:
             attempt.submitted_at = now
-            self.prefetch.observe(attempt)
+            self.prefetch.observe(attempt.claim)
         with self._condition:
             accepted = self._accept(attempts)
             self.quota -= len(accepted)
@@ -141,21 +130,6 @@ class Executor:
         for attempt in attempts[len(accepted) :]:
             self._tracker.release(attempt, RETURNED)
         self._launch(admitted)
-
-    def linger(self) -> None:
-        """Wait briefly for the running handlers while they keep the CPU busy, so that the next batch is larger.
-
-        More handlers would only compete for the GIL. Transactional handlers finish one by one, as do all that take
-        about as long as a statement. They would cause a statement for every few jobs.
-        """
-        if not self._should_linger:
-            return
-        started_at, cpu_time = time.monotonic(), time.process_time()
-        with self._condition:
-            for step in LINGER_STEPS:
-                is_idle = self._condition.wait_for(lambda: not self._running, step)
-                if is_idle or time.process_time() - cpu_time < BUSY_CPU_SHARE * (time.monotonic() - started_at):
-                    return
 
     def run_inline(self, attempt: Attempt) -> StartTask | None:
         """Run a started attempt without a slot, for the test helpers.
@@ -198,9 +172,11 @@ class Executor:
 
     def return_overdue(self, now: float) -> None:
         """Requeue the attempts that have waited too long for a slot, so that another worker can run them."""
+        if (max_wait := self.prefetch.max_wait) is None:
+            return
         overdue = []
         with self._condition:
-            while self._waiting and now - self._waiting[0].submitted_at >= self.prefetch.max_wait:
+            while self._waiting and now - self._waiting[0].submitted_at >= max_wait:
                 overdue.append(self._waiting.popleft())
             self.quota += len(overdue)
         for attempt in overdue:
@@ -264,16 +240,21 @@ class Executor:
             attempt.given_up and (attempt.connecting or not self._waits_for_given_up) for attempt in self._running
         )
 
+    def _held_topics(self) -> set[str]:
+        """Return the topics whose hold is not written yet, so that claims miss it. The caller holds the lock."""
+        self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
+        return {attempt.handler.topic for attempt in self._holding}
+
     def _accept(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
         """Return the first of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
         if self._halted:
             return ()
-        if held := self.held_topics():  # the claim was sent before these holds
+        if held := self._held_topics():  # the claim was sent before these holds
             attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
         if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
             return attempts
         # Even one that could have a slot is returned: it might kill the process before the others are written back.
-        return list(takewhile(self.prefetch.may_wait, attempts))
+        return list(takewhile(lambda attempt: self.prefetch.may_wait(attempt.claim), attempts))
 
     def _admit(self) -> list[Attempt]:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
@@ -329,7 +310,7 @@ class Executor:
         seconds = time.monotonic() - attempt.started_at
         self._reporter.handler_finished(attempt.claim, seconds)
         if attempt.outcome is not RELEASED:  # its handler may not have run
-            self.prefetch.record(attempt, seconds)
+            self.prefetch.record(attempt.claim, seconds)
         if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
             attempt.conclude()
@@ -339,8 +320,6 @@ class Executor:
         self._check_memory()
         with self._condition:
             self._running.pop(attempt, None)
-            is_prefetching = seconds >= MIN_LINGER_RUN_TIME and bool(self._waiting)
-            self._should_linger = is_prefetching or attempt.handler.options.transactional
             admitted = self._admit() if self._waiting else []
             idle = not self._running
             if idle or not self._admitting:

@@ -17,8 +17,7 @@ from sqlalchemy_brooq.db.errors import isolate_rejected_rows
 from sqlalchemy_brooq.models.outcomes import RETURNED, SUCCESS, Outcome
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.claiming.roundrobin import ClaimRequest
-from sqlalchemy_brooq.worker.claiming.search import POLL_JITTER
+from sqlalchemy_brooq.worker.claiming.search import JITTER
 from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
 from sqlalchemy_brooq.worker.execution.events import claim_fields
@@ -27,6 +26,7 @@ from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import (
     LOCKED_RETRY_DELAY,
     BatchRejected,
+    ClaimRequest,
     DispatchResult,
     JobStore,
     Settlement,
@@ -63,7 +63,7 @@ class Dispatcher(Service):
         wakeup: Wakeup,
     ) -> None:
         super().__init__(wakeup)
-        self.period = planner.poll_interval * POLL_JITTER
+        self.period = planner.poll_interval * JITTER
         self.handlers = handlers
         self._store = store
         self._planner = planner
@@ -74,17 +74,17 @@ class Dispatcher(Service):
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
-        if self._planner.is_draining:
-            self._executor.linger()
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
         if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
-            self._planner.poll(self._store, now)
+            if stopped_topics := self._planner.search(self._store, self._executor.capacity(), now):
+                self._executor.return_waiting(stopped_topics)
+            self._planner.check_limited(self._store)
             now = time.monotonic()
         batch = self._tracker.outcomes.take(now)
         self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
-        request = self._planner.take(now)
+        request = self._planner.take(self._executor.capacity(), now)
         if batch or request:
             self._dispatch(batch, request, now)
         self._tracker.reporter.flush()
@@ -96,7 +96,7 @@ class Dispatcher(Service):
 
     def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
         """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
-        self._planner.hint(topics)
+        self._planner.notify(topics)
         self.wake()
 
     def stop_claiming(self) -> None:
@@ -119,7 +119,7 @@ class Dispatcher(Service):
         if self._orphans.is_due(now):
             return 0.0
         settle_delay = self._tracker.outcomes.next_delay(now)
-        claim_delay = self._planner.next_delay(now)
+        claim_delay = self._planner.next_delay(self._executor.capacity(), now)
         return claim_delay if settle_delay is None else min(claim_delay, settle_delay)
 
     def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
