@@ -173,7 +173,7 @@ def insert_graph(
 
 
 def _needs_no_wakeup(row: InsertParams) -> bool:
-    """Return whether the job is due so late that a notified worker would have stopped polling for it."""
+    """Return whether the job is due so late that the searches after a notification could not find it."""
     delay, available_at = row.extra.get("delay"), row.extra.get("available_at")
     if isinstance(available_at, datetime):
         return available_at > datetime.now(UTC) + _MIN_SCHEDULED_DELAY
