@@ -34,13 +34,20 @@ class LatestCopy(NamedTuple):
     id: UUID
     has_ended: bool
     predecessors: list[UUID]
-    """The jobs that it continues, oldest first."""
+    """The earlier jobs whose steps and messages this job has inherited, oldest first."""
 
 
 def replay_one(
     connection: Connection, job_id: UUID, changes: JobChanges, attribution: Attribution, *, restart: bool
 ) -> Enqueued:
-    """Replay a job, find its existing replay or the holder of its unique key, or raise why it cannot have a replay."""
+    """Replay a job, and return its copy.
+
+    If the job already has a replay, or an unfinished job holds its unique key, return that job with ``created=False``.
+
+    Raises:
+        JobNotFound: The job does not exist.
+        InvalidJob: The job has not ended, its payload was cleared, or a required parent has failed.
+    """
     require_postgresql(connection.dialect)
     for _ in range(MAX_TRIES):
         try:
@@ -55,7 +62,7 @@ def replay_one(
             raise JobNotFound(job_id)
         if job.state not in TERMINAL:
             message = f"job {job_id} is {job.state}: only a job that is done, dead or canceled can be replayed"
-            raise mark_misuse(InvalidJob(message), repeats=False)  # it may have ended by then
+            raise mark_misuse(InvalidJob(message), repeats=False)  # the job may have ended by the next attempt
         if job.is_cleared:
             raise InvalidJob(
                 f"job {job_id} cannot be replayed: keep_payload=False cleared its payload; enqueue a new job"
@@ -74,9 +81,10 @@ def replay_one(
 def replay_many(
     connection: Connection, ids: Sequence[UUID], changes: JobChanges, attribution: Attribution, *, restart: bool
 ) -> dict[UUID, UUID]:
-    """Replay those of *ids* that can be, and the descendants that were canceled because of them.
+    """Replay the jobs *ids*, and the descendants that were canceled because these jobs failed.
 
-    With *restart*, the copies of *ids* start over. Those of the descendants always continue.
+    Jobs that cannot be replayed are skipped. The copy of a dead or canceled job continues with the steps and messages
+    of its original. With *restart*, the copies of *ids* start over instead, but the copies of descendants do not.
 
     Returns:
         The ID of each new job, by the ID of its original.
@@ -88,13 +96,13 @@ def replay_many(
         originals = {new_id(): job_id for job_id in dict.fromkeys(remaining[:_MAX_STATEMENT_JOBS])}
         del remaining[:_MAX_STATEMENT_JOBS]
         locked = connection.execute(dependencies_sql.lock_originals(), {"job_id": list(originals.values())})
-        follow_replays(connection, [job.id for job in locked if job.waits_for])  # those that never ran
+        follow_replays(connection, [job.id for job in locked if job.waits_for])  # the originals that never ran
         restarted = requested.intersection(originals.values()) if restart else ()
         parameters = {**_parameters(originals), **asdict(attribution), "restart_id": restarted}
         rows = connection.execute(replays_sql.replay_batch(), parameters).all()
         inserted = {row.id: originals[row.id] for row in rows}
         children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
-        # A child is skipped while it has a failed parent, so it gets another try after each of them.
+        # A child is skipped while it has a failed parent, so it is tried again whenever a parent was replayed.
         remaining += sorted(child.id for child in children if child.has_failed_parent or child.id in requested)
         for row in rows:
             copies[originals[row.id]] = row.id
@@ -107,7 +115,7 @@ def replay_many(
 
 
 def find_latest_copy(connection: Connection, job_id: UUID) -> LatestCopy | None:
-    """Follow the replays of a job to the last one, which may be the job itself. Return ``None`` if none exists."""
+    """Return the latest copy of a job, or the job itself if it has no replay. Return ``None`` if neither exists."""
     while True:
         job = connection.execute(replays_sql.find_copy(), {"job_id": job_id}).one_or_none()
         if job is None:  # retention deletes a job before its copies
@@ -124,7 +132,8 @@ def find_latest_copy(connection: Connection, job_id: UUID) -> LatestCopy | None:
 def follow_replays(connection: Connection, ids: Collection[UUID]) -> set[UUID]:
     """Replace the dead and canceled parents of the locked jobs *ids* with their latest copies.
 
-    A replay does that for the children that it can see. This is for those that were enqueued during or after it.
+    The replay of a parent updates the children that its transaction can see. This function is for the children that
+    were enqueued during or after the replay.
 
     Returns:
         The jobs whose parents have changed.
@@ -145,7 +154,7 @@ def _parameters(originals: dict[UUID, UUID]) -> dict[str, list[UUID]]:
 
 
 def _move_descendants_back(connection: Connection, copies: list[UUID]) -> None:
-    """Make the blocked descendants of *copies* follow them in FIFO order, and keep their order among themselves."""
+    """Move the blocked descendants of *copies* to the end of the FIFO order, with each parent before its children."""
     parents = defaultdict(list)
     for job_id, parent_id in connection.execute(dependencies_sql.blocked_descendants(), {"job_id": copies}):
         parents[job_id].append(parent_id)

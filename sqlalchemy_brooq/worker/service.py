@@ -25,18 +25,18 @@ from sqlalchemy_brooq.worker.wakeup import Wakeup
 FAILURE_THRESHOLD: Final = 3
 """Consecutive failures that make a service unhealthy."""
 REPEAT_LOG_EVERY: Final = 5
-"""Of consecutive failures with the same error, one in this many is logged. In an outage, every service fails."""
+"""One in this many consecutive failures with the same error is logged, so that an outage does not flood the log."""
 MAX_LATENESS: Final = 5.0
 """Seconds that an iteration may be overdue before the service is unhealthy."""
 SHARED: Final = "shared"
-"""The name of the connection for all short, occasional work. Claims and renewals never wait for it."""
+"""The name of the connection for all short, occasional work. The dispatcher and the heartbeat have their own."""
 TRANSACTION_TIMEOUT: Final = 10.0
 """Seconds that a service's transaction may occupy the shared connection."""
 SUCCESSES_PER_DOUBLING: Final = 20
 """The number of batches after which a reduced `BatchSize` doubles."""
 
 AppContext = Callable[[], AbstractContextManager[object]]
-"""Returns a context of the application's framework, which the listeners of its engine may need."""
+"""Returns a context such as Flask's application context, which event listeners on the application's engine may need."""
 
 
 class BatchSize:
@@ -48,12 +48,15 @@ class BatchSize:
         self._successes = 0
 
     def reduce(self) -> bool:
-        """Make the next batch smaller. Return False if that is impossible."""
+        """Make the next batch smaller. Return False if the size is already 1."""
         previous, self.value, self._successes = self.value, max(1, self.value // 4), 0
         return self.value < previous
 
     def reduce_after(self, error: BaseException, subject: str) -> bool:
-        """Like `reduce`, if *error* is a statement timeout. *subject* begins a warning about each new minimum."""
+        """Make the next batch smaller if *error* is a statement timeout, and return whether the size has changed.
+
+        Each time the size reaches a new minimum, a warning says that *subject* timed out.
+        """
         if sqlstate(error) != QUERY_CANCELED or not self.reduce():
             return False
         if self.value < self._smallest_logged:
@@ -91,7 +94,7 @@ class Service(ABC):
     To add a service, subclass this and list it in ``Worker._create_services``.
 
     Args:
-        wakeup: Wakes the service, for collaborators that are created before it.
+        wakeup: The signal that wakes the service. Pass one if an object that is created earlier has to set it.
         temporary_connection: A connection that is closed while the service has nothing to do.
     """
 
@@ -121,7 +124,7 @@ class Service(ABC):
         """Run one iteration and return the delay before the next, in seconds."""
 
     def on_wakeup(self) -> None:  # noqa: B027 - optional hook
-        """Prepare for an iteration that was requested, rather than due."""
+        """Prepare for an iteration that follows a wake-up, rather than the end of the delay."""
 
     def recover(self) -> None:  # noqa: B027 - optional hook
         """Clean up after a failed iteration."""
@@ -174,7 +177,7 @@ class Service(ABC):
 
     def _run_until_stopped(self) -> None:
         while not self._stopping.is_set():
-            # Reset first, so that a wake() during the iteration is not lost.
+            # Reset the signal first, so that a wake() during the iteration is not lost.
             if self._wakeup.consume():
                 self.on_wakeup()
             try:
@@ -222,7 +225,7 @@ class ServiceHealth:
 
     name: str
     alive: bool
-    """Whether its thread is running."""
+    """Whether the service's thread is running."""
     failures: int
     """The number of failed iterations since the last successful one."""
     age: float
@@ -257,7 +260,10 @@ class WorkerConnections:
 
 
 class ServiceConnection:
-    """Limits how long a service occupies the `SHARED` *connection*. A single statement has *timeout* seconds."""
+    """A service's access to the `SHARED` connection, which limits how long the service can occupy it.
+
+    A single statement may take *timeout* seconds, and a transaction `TRANSACTION_TIMEOUT`.
+    """
 
     def __init__(self, connection: PrivateConnection, timeout: float) -> None:
         self._connection = connection
@@ -269,7 +275,7 @@ class ServiceConnection:
 
     @contextmanager
     def transaction(self, **timeouts: Any) -> Iterator[Connection]:
-        """Yield a connection in a new transaction. The *timeouts* are those of `configure_transaction`."""
+        """Yield a connection in a new transaction. The *timeouts* are passed to `configure_transaction`."""
         with self._connection.transaction(timeout=TRANSACTION_TIMEOUT) as connection:
             connection.execute(configure_transaction(**timeouts))
             yield connection

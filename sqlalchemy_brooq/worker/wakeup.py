@@ -1,6 +1,6 @@
 """The signals by which threads wake a service.
 
-They are created before the services, so that whoever sends a signal needs no reference to the service.
+A signal can be created before its service, so that the sender needs no reference to the service.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import threading
 
 
 class Wakeup:
-    """Ends the delay between two iterations of one service."""
+    """A signal that ends the delay between two iterations of one service."""
 
     def __init__(self) -> None:
         self._event = threading.Event()

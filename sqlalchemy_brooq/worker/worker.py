@@ -55,14 +55,17 @@ from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 MIN_STATEMENT_TIMEOUT: Final = 2.0
 MAX_STATEMENT_TIMEOUT: Final = 30.0
-"""Bounds, in seconds, of the time after which an unanswered statement is aborted. It is a third of the lease."""
+"""Bounds, in seconds, of the time after which an unanswered statement is aborted. That time is a third of the lease.
+
+The heartbeat's statements have only the lower bound.
+"""
 INTERRUPT_TIMEOUT: Final = 2.0
 """Seconds that an interrupted handler has to return at shutdown."""
 FLUSH_TIMEOUT: Final = 5.0
 """Seconds to wait at shutdown for the last outcomes to be written."""
 FLUSH_POLL_INTERVAL: Final = 0.005
 WITHDRAW_TIMEOUT: Final = 1.0
-"""Seconds to wait at shutdown for the removal from the list of workers."""
+"""Seconds to wait at shutdown for the worker's row in ``brooq_worker`` to be deleted."""
 JOIN_TIMEOUT: Final = 3.0
 """Seconds to wait at shutdown for the services to exit."""
 ABANDONED_JOIN_TIMEOUT: Final = 0.1
@@ -79,7 +82,7 @@ class Worker:
         metrics: The queue's metrics.
         loop: The application's event loop for async handlers. By default, the worker creates its own.
         schedules: The schedules that the queue declares, by name.
-        options: What to serve, and for how long.
+        options: The topics to serve, and the conditions on which the worker stops by itself.
     """
 
     def __init__(
@@ -195,8 +198,9 @@ class Worker:
         """Stop claiming, drain the handlers, write the remaining outcomes and stop all services.
 
         Args:
-            schedule_exit: Makes sure that the process ends, and returns the time after which it will have ended. It is
-                called if handlers ignore the shutdown. Without it, their jobs are left to their leases.
+            schedule_exit: Makes sure that the process ends, and returns the time after which the process will have
+                ended. Called if handlers ignore the shutdown. By default, their jobs stay claimed until their leases
+                expire.
         """
         running = self._executor.running()
         hung = [attempt for attempt in running if attempt.hung]
@@ -217,7 +221,8 @@ class Worker:
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
             self._fail_hung(hung, time_to_exit)
             self._abandon(time_to_exit)
-            abandoned = sum(attempt.given_up for attempt in running)  # also after an earlier timeout or lost lease
+            # This includes the handlers that were given up earlier, after a timeout or a lost lease.
+            abandoned = sum(attempt.given_up for attempt in running)
             unwritten = self._flush()
             self._presence.withdraw()
             self._presence.join(WITHDRAW_TIMEOUT)
@@ -236,7 +241,7 @@ class Worker:
         self._executor.force_stop()
 
     def check_for_jobs(self, topics: Collection[str] | None = None) -> None:
-        """Claim ready jobs of *topics*, or of all, without waiting for the next poll."""
+        """Claim ready jobs of *topics*, or of all topics, without waiting for the next poll."""
         self._dispatcher.check_for_jobs(topics)
 
     def wake_resolver(self) -> None:
@@ -280,7 +285,7 @@ class Worker:
             connection.detach_after_fork()
 
     def _jobs_left(self) -> bool:
-        """Return whether a burst has jobs to wait for. If so, look for them now rather than at the next poll."""
+        """Return whether a burst has jobs to wait for. If so, wake the services that can make progress on them."""
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         rejected = self._resolver.rejected_hooks()
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo, "rejected_hooks": rejected}
@@ -298,7 +303,7 @@ class Worker:
     def _fail_hung(self, hung: Iterable[Attempt], time_to_exit: timedelta | None) -> None:
         """Fail the hung attempts that are still running.
 
-        If its lease expired instead, such a job would never use up its attempts and would hang worker after worker.
+        An expired lease uses no attempt. If a hung job were left to its lease, it would hang one worker after another.
         """
         cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
         for attempt in hung:
@@ -306,7 +311,11 @@ class Worker:
                 self._tracker.fail(attempt, cause, time_to_exit)
 
     def _abandon(self, time_to_exit: timedelta | None) -> None:
-        """Release the jobs of handlers that ignore the shutdown: after the exit if one follows, else by their lease."""
+        """Give up on the handlers that ignore the shutdown.
+
+        If the process is going to exit, their jobs are released with a delay of *time_to_exit*. Otherwise the handlers
+        may keep running, so the jobs stay claimed until their leases expire.
+        """
         cause = Shutdown("the worker stopped without waiting for this handler")
         abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
         for attempt in self._executor.running():
@@ -332,7 +341,7 @@ class Worker:
     def _close(self, handler_timeout: float) -> None:
         for service in reversed(self._services.values()):
             service.stop()
-        # This aborts the statements in progress, and keeps the services that wait for their turn from reconnecting.
+        # Closing aborts the statements in progress. A service that is waiting for a connection cannot reopen it.
         for connection in self._connections:
             connection.close()
         deadline = time.monotonic() + JOIN_TIMEOUT
@@ -354,8 +363,8 @@ class StopReport:
     abandoned: int
     """The number of handlers that were still running, including those that had timed out or lost their lease.
 
-    Jobs that they still held run again, at the latest once their leases expire. The attempt of a hung handler counts
-    as failed.
+    The jobs that these handlers still held run again, at the latest once their leases expire. The attempt of a hung
+    handler counts as failed.
     """
     unwritten: int
     """The number of outcomes that could not be written in time. These jobs run again."""
@@ -373,7 +382,11 @@ class Health:
     """The health of a worker, as reported by ``/healthz``."""
 
     healthy: bool
-    """Whether all services are healthy and not all slots have a hung handler whose result will be ignored."""
+    """Whether the worker can run jobs.
+
+    False if a service is unhealthy, if a lifespan or the event loop has ended, or if every slot has a hung handler
+    whose result will be ignored.
+    """
     worker: str
     """The worker's name, as stored in ``locked_by``."""
     leases: int

@@ -1,1 +1,1 @@
-"""The execution of claimed jobs: their slots, the call of the handler, its transaction and steps, and its outcome."""
+"""The execution of claimed jobs: slots, the call of the handler, transactions, steps and outcomes."""

@@ -39,7 +39,7 @@ _MAX_BATCH_CHARS: Final = 2**23
 """Total length of the results at which a batch of outcomes is full."""
 
 _lock: Final = fork_safe_lock()
-"""Protects the state of all attempts, which is cheaper than creating a lock per job."""
+"""Protects the state of all attempts. A single lock is cheaper than creating a lock per job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,15 +82,16 @@ class Attempt:
     claim: Claim
     handler: Handler
     lease_end: float
-    """A lower bound: by the database's clock the lease expires slightly later."""
+    """When the lease expires. This is a lower bound: by the database's clock, the lease lasts slightly longer."""
     stage: Stage = Stage.WAITING
     submitted_at: float = 0.0
     start_by: float = math.inf
-    """When the job expires. Like `lease_end`, this is a lower bound."""
+    """The job's ``expires_at``, after which the handler must not start. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
     written_progress: Progress | None = None
     interrupted_at: float | None = None
     hung: bool = False
+    """Whether the handler was still running ``watchdog_grace`` after its interruption."""
     given_up: bool = False
     """Whether the outcome was decided without waiting for the handler."""
     connecting: bool = False
@@ -103,12 +104,16 @@ class Attempt:
     fenced_out: bool = False
     """Whether the fence rejected the attempt's transaction."""
     transaction_failed: bool = False
-    """Whether the worker's part of the attempt's transaction raised. ``retry_on`` does not apply to that."""
+    """Whether the attempt's transaction failed outside of the handler, or a statement for its steps failed.
+
+    ``retry_on`` does not apply to such errors.
+    """
     _concluded: bool = False
-    # Where an interruption is delivered. Without either, the handler has to check its claim.
+    # The task or thread that receives an interruption. If both are None, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
     _thread: _InterruptibleThread | None = None
-    # The connection of the attempt's transaction, depending on who is using it.
+    # The connection of the attempt's transaction is in the first field while application code uses it, and in the
+    # second while the worker waits for a response.
     _handler_connection: Abortable | None = None
     _watched_connection: Abortable | None = None
     _watched_since: float = 0.0
@@ -136,7 +141,7 @@ class Attempt:
             self.connecting = not self._concluded
 
     def finish_connecting(self) -> bool:
-        """Restart the timeouts. Return False instead if the attempt was given up since `start_connecting`."""
+        """Restart the timeouts now that the handler has a connection. Return False if the attempt was given up."""
         with _lock:
             if self.connecting and self._concluded:
                 return False
@@ -201,11 +206,11 @@ class Attempt:
     def attach_task(self, task: asyncio.Task[None]) -> None:
         """Deliver interruptions by canceling *task*, which runs the async handler."""
         self._task = task
-        if self.claim.interrupted:  # before the task existed
+        if self.claim.interrupted:  # the interruption came before the task existed
             self._cancel_task()
 
     def detach_task(self) -> None:
-        """Stop canceling the task. This also avoids a reference cycle."""
+        """Forget the handler's task, so that interruptions no longer cancel it. This also avoids a reference cycle."""
         self._task = None
 
     def _cancel_task(self) -> None:
@@ -277,7 +282,10 @@ class Attempt:
         return self._watched_connection is not None
 
     def abort_if_stalled(self, timeout: float) -> None:
-        """Abort the watched connection if the server has not responded for *timeout* seconds, or its ``max_wait``."""
+        """Abort the watched connection if the server has not responded for *timeout* seconds.
+
+        If `watch_connection` was given a shorter ``max_wait``, that limit applies instead.
+        """
         with _lock:
             deadline = self._watched_since + min(timeout, self._max_wait)
             if self._watched_connection is not None and time.monotonic() >= deadline:
@@ -319,8 +327,8 @@ class AttemptTracker:
         worker: The worker's name, as stored in ``locked_by``.
         reporter: Is notified when an attempt finishes.
         dispatcher: Is woken when an outcome is ready to be written.
-        resolver: Is woken when the outcome of an awaited job was committed.
-        limited: The topics with limits. When an attempt of one finishes, it is worth another claim.
+        resolver: Is woken when a committed outcome may release a blocked job, or needs a failure hook.
+        limited: The topics with limits. Is told when an attempt finishes, because its topic may have room again.
     """
 
     def __init__(
@@ -335,7 +343,7 @@ class AttemptTracker:
         self.reporter = reporter
         self.outcomes = OutcomeBuffer(dispatcher)
         self.logins = LoginHistory()
-        """Those of the attempts' transactions, which use the application's pool."""
+        """Login failures on connections from the application's pool, which the attempts' transactions use."""
         self._resolver = resolver
         self._limited = limited
         self._lock = threading.Lock()
@@ -364,7 +372,7 @@ class AttemptTracker:
         self._limited.release(attempt.handler.topic for attempt in attempts)
 
     def wake_resolver(self) -> None:
-        """Have the resolver look for blocked jobs whose parents have ended."""
+        """Have the resolver look for work, such as blocked jobs whose parents have ended."""
         self._resolver.set()
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:

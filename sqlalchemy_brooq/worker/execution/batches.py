@@ -35,18 +35,24 @@ LOAD_CURSOR: Final = load_cursor()
 SAVE_CURSOR: Final = save_cursor()
 SET_MERGE_JOINS: Final = set_merge_joins()
 _MAX_KEY_CHECKS: Final = 10
-"""How often the keys of a batch are read again. With a condition such as ``random() < 0.1``, they always differ."""
+"""The most times that the keys of a batch are read again.
+
+With a condition such as ``random() < 0.1``, two reads never agree.
+"""
 _LOCK_TIMEOUT: Final = "500ms"
-"""How long the query of a batch waits for a lock. Behind another waiter, a row takes two locks and twice as long."""
+"""How long the query of a batch waits for a lock.
+
+If another transaction already waits for the same row, PostgreSQL takes two locks, so the wait may be twice as long.
+"""
 
 
 class BatchCursor(NamedTuple):
-    """How far a job has come. It is stored as a JSON object."""
+    """The position of a job in its query, after the batches so far. It is stored as a JSON object."""
 
     key: str
     """The columns of the primary key."""
     after: Key | None = None
-    """Their values in the last row."""
+    """The primary key of the last row that was read, or ``None`` before the first row."""
     rows: int = 0
     batches: int = 0
     reports_progress: bool = False
@@ -59,7 +65,7 @@ class AttemptBatch:
     Args:
         claim: The attempt's claim.
         session: The handler's session.
-        connection: Its connection to the database of the job.
+        connection: The session's connection to the database that has the job.
     """
 
     def __init__(self, claim: Claim, session: Session, connection: Connection) -> None:
@@ -87,10 +93,11 @@ class AttemptBatch:
         keyset = Keyset(statement)
         cursor = self._load_cursor(keyset.name)
 
-        limit = size if keyset.locks_rows else size + 1  # one more tells if this is the end, but must not be locked
+        # An extra key shows whether another batch follows. A locking query reads none, because it would lock that row.
+        limit = size if keyset.locks_rows else size + 1
         keys, rows = self._read(keyset, statement, cursor.after, size, limit)
         batch = keys[:size]
-        # A row that has left the range meanwhile may have moved ahead.
+        # If a row has left the range since its key was read, its new key may belong to a later batch.
         self._has_more = len(keys) == limit or len(rows) < len(batch)
         after = batch[-1] if batch else cursor.after
         self._cursor = cursor._replace(after=after, rows=cursor.rows + len(rows), batches=cursor.batches + 1)
@@ -101,7 +108,7 @@ class AttemptBatch:
         return await api.run_sync("anext_batch", session, lambda target: self.fetch(target, statement, size))
 
     def finish(self, outcome: Outcome) -> Outcome:
-        """Return the outcome of the attempt, given that of the handler, which has returned."""
+        """Return the attempt's outcome after the handler has returned: `NEXT_BATCH` if rows remain, else *outcome*."""
         if self._cursor is None:
             return outcome
         state = claim_state(self._claim)
@@ -119,7 +126,7 @@ class AttemptBatch:
         return replace(outcome, progress=Progress(self._cursor.rows, None, None))
 
     def save(self) -> None:
-        """Write the cursor, and have the commit wake a worker for the next batch. The outcome must be written."""
+        """Write the cursor, and have the commit wake a worker for the next batch. Write the outcome first."""
         if self._cursor is None:
             return
         self._connection.execute(SAVE_CURSOR, {"id": self._claim.id, "json": json.dumps(self._cursor._asdict())})
@@ -129,13 +136,13 @@ class AttemptBatch:
     def _read(
         self, keyset: Keyset, statement: AnySelect, after: Key | None, size: int, limit: int
     ) -> tuple[list[Key], list[Any]]:
-        """Return up to *limit* keys, and the rows in the range of the first *size*."""
-        # One bind for all queries: a session might send those without FOR UPDATE to a replica.
+        """Return up to *limit* keys, and the rows in the range that the first *size* keys span."""
+        # One bind for all queries: a session might send a query without FOR UPDATE to a replica.
         bind = self._session.get_bind(mapper=keyset.mapper, clause=statement)
         require_postgresql(bind.dialect)
         execute = partial(self._session.execute, bind_arguments={"bind": bind})
         if self._session.autoflush:
-            self._session.flush()  # now, so that the handler's writes keep their own lock timeout
+            self._session.flush()  # before _LOCK_TIMEOUT is set, which must not apply to the handler's writes
         with _batch_settings(execute):
             keyset.check_bounds(execute)
             types = execute(keyset.types()).one()
@@ -170,7 +177,7 @@ def _batch_settings(execute: Callable[..., Any]) -> Iterator[None]:
     except Exception as error:
         if sqlstate(error) not in LOCK_ERRORS:
             raise
-        # While the batch waits, the application would wait for the rows that it has locked so far.
+        # If the batch kept waiting, the application would have to wait for the rows that the batch has already locked.
         raise PreserveAttempt("the batch needs a row or table that another transaction has locked") from error
     execute(set_lock_timeout(), {"limit": lock_timeout})
     execute(SET_MERGE_JOINS, {"enabled": merge_joins})

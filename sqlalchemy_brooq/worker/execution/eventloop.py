@@ -91,7 +91,7 @@ class HandlerLoop:
 class HandlerTask(asyncio.Task[None]):
     """A task that can distinguish the shutdown of its loop from an ordinary cancellation.
 
-    `asyncio.run` cancels the remaining tasks while the loop is stopped, which a handler cannot do.
+    `asyncio.run` cancels the remaining tasks while the loop is stopped. Application code cancels them while it runs.
     """
 
     def __init__(
@@ -120,7 +120,10 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 class ThreadFuture(Future[T]):
-    """The result of calling *function* on a new thread. Unlike that of an executor, it cannot block the exit."""
+    """The result of calling *function* on a new daemon thread.
+
+    Unlike the threads of a ``ThreadPoolExecutor``, this thread cannot keep the process from exiting.
+    """
 
     def __init__(self, function: Callable[[], T], name: str) -> None:
         super().__init__()
@@ -142,7 +145,7 @@ async def run_in_thread(function: Callable[[], T]) -> T:
     # If the caller is canceled, asyncio would log an exception as never retrieved.
     result.add_done_callback(lambda done: done.cancelled() or done.exception())
     try:
-        # A thread cannot be canceled, so the function runs to completion even if the caller is.
+        # A thread cannot be canceled, so the function runs to completion even if the caller is canceled.
         return await asyncio.shield(result)
     finally:
         if future.done():

@@ -33,7 +33,7 @@ LOG_LEVELS: Final = {
     Event.REQUEUED: logging.INFO,
 }
 SUSPICIOUS_REQUEUES: Final = 3
-"""The number of requeues from which the log names a job."""
+"""A job that has been requeued at least this many times is named in a warning."""
 
 
 class EventReporter:
@@ -56,7 +56,7 @@ class EventReporter:
                 _log_event(Event.CLAIMED, claim, claim.attempt)
 
     def settled_all(self, settled: Sequence[tuple[Claim, Outcome]]) -> None:
-        """Report written outcomes. Successes are counted per topic, which is faster."""
+        """Report written outcomes. Successes are counted per topic, which is faster than one by one."""
         done = Event.DONE
         for topic, count in Counter(claim.topic for claim, outcome in settled if outcome.event is done).items():
             self._metrics.settled.labels(topic, OutcomeLabel.DONE).inc(count)
@@ -129,14 +129,14 @@ class EventReporter:
             log_attempt(logging.WARNING, LogEvent.DELAY_CAPPED, claim, message, *map(format_duration, (delay, cap)))
 
     def hold_ignored(self, claim: Claim) -> None:
-        """Report a hold on a key of a topic that is not claimed by key, once per topic."""
+        """Report that ``Snooze(hold="key")`` holds nothing, because the topic has no limit per key. Once per topic."""
         if claim.topic not in self._unkeyed_topics:
             self._unkeyed_topics.add(claim.topic)
             message = "%s: Snooze(hold='key') delays only this job, because the topic has none of %s; add one"
             log_attempt(logging.WARNING, LogEvent.HOLD_IGNORED, claim, message, ", ".join(KEY_LIMITS))
 
     def step_changed(self, claim: Claim, name: str, function: Callable[..., Any], problem: str) -> None:
-        """Report a step that does not return what its function has returned, once per topic and function."""
+        """Report a step whose stored result differs from its function's return value, once per topic and function."""
         source = claim.topic, qualified_name(function)
         if source not in self._changed_steps:
             self._changed_steps.add(source)
@@ -156,7 +156,10 @@ class EventReporter:
         log_attempt(logging.ERROR, LogEvent.HANDLER_HUNG, claim, message, seconds, result)
 
     def abandoned(self, claim: Claim, delay: timedelta | None) -> None:
-        """Report a handler that the stopping worker no longer waits for, and whose job is released after *delay*."""
+        """Report a handler that the stopping worker no longer waits for.
+
+        Its job is released after *delay*, or when its lease expires if *delay* is ``None``.
+        """
         when = "when its lease expires" if delay is None else f"in {delay.total_seconds():.0f} s, after the exit"
         message = (
             "%s ignored the shutdown and was abandoned; the job will run again %s."

@@ -72,9 +72,10 @@ class Executor:
         self._condition = threading.Condition()
         self._waiting: deque[Attempt] = deque()
         self._running: dict[Attempt, None] = {}
-        # Async attempts that have a slot, but that the event loop has not reached. Whoever pops one takes care of it.
+        # Async attempts that have a slot, but that the event loop has not reached. The thread that pops an attempt
+        # must run or requeue it.
         self._unstarted: dict[Attempt, bool] = {}
-        self._holding: list[Attempt] = []  # their outcomes hold a topic, and may not be written yet
+        self._holding: list[Attempt] = []  # attempts whose outcome holds a topic, and may not be written yet
         self._admitting = True
         self._halted = False
         self._forced = False
@@ -93,7 +94,7 @@ class Executor:
 
     @property
     def healthy(self) -> bool:
-        """Whether all handlers can still run."""
+        """Whether handlers can still start: the worker was not halted, and the event loop is available."""
         return not (self._halted or self._loop_failed) and self._loop.alive
 
     def free(self, prefetch: int = 0) -> int:
@@ -103,7 +104,7 @@ class Executor:
             return free if self._admitting and self.healthy else 0
 
     def limit_total(self, attempts: int) -> None:
-        """Accept at most this many *attempts*, including those submitted so far. Call this only once."""
+        """Accept at most this many *attempts*, including the ones already submitted. Call this only once."""
         with self._condition:
             self.quota -= sys.maxsize - attempts
 
@@ -113,7 +114,7 @@ class Executor:
             return sum(attempt.handler.topic == topic for attempt in (*self._running, *self._waiting))
 
     def held_topics(self) -> set[str]:
-        """Return the topics that an outcome holds which has not been written yet, so that claims do not see it."""
+        """Return the topics whose hold has not been written yet, and which a claim would therefore not skip."""
         with self._condition:
             self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
             return {attempt.handler.topic for attempt in self._holding}
@@ -124,11 +125,11 @@ class Executor:
             return list(self._running)
 
     def started(self) -> list[Attempt]:
-        """Like `running`, without the attempts that wait for the event loop."""
+        """Return the `running` attempts, except for async ones that the event loop has not reached yet."""
         return [attempt for attempt in self.running() if attempt not in self._unstarted]
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
-        """Run newly claimed attempts as soon as slots are free, or return those that must not wait or start."""
+        """Run newly claimed attempts as soon as slots are free. Requeue the ones that must not wait or start."""
         now = time.monotonic()
         for attempt in attempts:
             attempt.submitted_at = now
@@ -170,12 +171,12 @@ class Executor:
         return None
 
     def stop_admitting(self) -> None:
-        """Start no more attempts. They keep waiting until `requeue_waiting` is called."""
+        """Start no more attempts. The waiting attempts stay claimed until `requeue_waiting` is called."""
         with self._condition:
             self._admitting = False
 
     def halt(self, cause: Shutdown) -> None:
-        """Call no further handler, not even of an attempt that has a slot, and requeue the jobs. Running ones go on."""
+        """Requeue every job whose handler has not been called, even if it has a slot. Running handlers continue."""
         with self._condition:
             self._admitting, self._halted = False, True
         self.requeue_waiting()
@@ -184,7 +185,7 @@ class Executor:
                 self._tracker.settle(attempt, RELEASED)
 
     def prepare_for_kill(self) -> None:
-        """Start no more attempts, and let `drain` ignore handlers whose outcome was decided without them."""
+        """Start no more attempts, and keep `drain` from waiting for the attempts that were given up."""
         with self._condition:
             self._admitting = self._waits_for_given_up = False
 
@@ -225,7 +226,7 @@ class Executor:
         self._requeue_if_unstarted(list(self._unstarted))
 
     def interrupt(self) -> None:
-        """Interrupt all running handlers with `Shutdown`, and requeue the jobs of those that have not started."""
+        """Interrupt all running handlers with `Shutdown`, and requeue the jobs whose handlers have not been called."""
         self.requeue_unstarted()
         for attempt in self.running():
             cause = Shutdown(SHUTDOWN_MESSAGE)
@@ -265,14 +266,15 @@ class Executor:
         )
 
     def _accept(self, attempts: Sequence[Attempt]) -> Sequence[Attempt]:
-        """Return the first of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
+        """Return the prefix of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
         if self._halted:
             return ()
         if held := self.held_topics():  # the claim was sent before these holds
             attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
         if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
             return attempts
-        # Even one that could have a slot is returned: it might kill the process before the others are written back.
+        # An attempt that must not wait is requeued even if a slot is free for it. Its handler might kill the process
+        # before the attempts behind it have been requeued.
         return list(takewhile(self.prefetch.may_wait, attempts))
 
     def _admit(self) -> list[Attempt]:
@@ -313,7 +315,7 @@ class Executor:
         self._requeue([attempt for attempt in attempts if self._unstarted.pop(attempt, False)])
 
     def _requeue(self, attempts: Sequence[Attempt]) -> None:
-        """Release attempts that could not be launched, and the waiting ones that would fail the same way."""
+        """Release attempts that could not be launched, and the waiting attempts that would fail the same way."""
         pending = deque(attempts)
         while pending:  # not recursive, because thousands may be waiting
             attempt = pending.popleft()
@@ -358,7 +360,8 @@ class Executor:
         self.return_waiting([attempt.handler.topic])
 
     def _check_memory(self) -> None:
-        # A timer would miss a quick succession of jobs, and would replace processes that have run none.
+        # This runs after each job. A timer would miss a quick succession of jobs, and would replace processes that have
+        # not run any job.
         if not self._max_memory:
             return
         with contextlib.suppress(OSError):  # a handler may have used up the file descriptors
@@ -370,7 +373,10 @@ class Executor:
         self._launch(self._free_slot(attempt))
 
     def _release_if_too_late(self, attempt: Attempt) -> bool:
-        """Free the slot of an attempt that must no longer start, now that a thread or the event loop has reached it."""
+        """Requeue *attempt* and free its slot if it must no longer start, and return whether that was the case.
+
+        Time may have passed between its admission and this call from a thread or the event loop.
+        """
         is_too_late = self._halted or attempt.given_up or time.monotonic() >= attempt.lease_end
         if is_too_late:
             self._tracker.release(attempt)
@@ -436,7 +442,7 @@ class DaemonThreadPool:
         self._limit_logged = False
 
     def submit(self, function: Callable[[], object]) -> None:
-        """Run *function* in an idle or new thread. At the system's thread limit, it waits for an idle one.
+        """Run *function* in an idle or new thread. At the system's thread limit, it is queued until a thread is idle.
 
         Raises:
             RuntimeError: Not even one thread could be started.

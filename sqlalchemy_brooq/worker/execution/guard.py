@@ -46,11 +46,13 @@ _OTHER_BIND_MESSAGE: Final = (
 
 
 class GuardedSession:
-    """A session whose transaction application code may use, but not end. Its other binds are read-only.
+    """A session in whose transaction application code may work, but not commit or roll back.
 
-    Before SQLAlchemy ends a transaction, a connection event fires, whose listener raises `TransactionMisused`. SQL text
-    and the driver fire no such event, so they are detected afterwards: the transaction is marked before its first
-    statement, and must still have that mark when the outcome is written.
+    The session's other binds are read-only, unless the transaction is a two-phase one.
+
+    Before SQLAlchemy ends a transaction, a connection event fires, whose listener raises `TransactionMisused`. A commit
+    or rollback through SQL text or the driver fires no such event, so it is detected afterwards: the transaction is
+    marked before its first statement, and must still have that mark when the outcome is written.
     """
 
     connection: Connection
@@ -100,14 +102,14 @@ class GuardedSession:
         else:
             listeners.update(commit=self._on_end, rollback=self._on_rollback)
             vars(self.session)[_ON_BEGIN] = self._on_begin
-        vars(self.session)["connection"] = self._get_connection  # no event fires when the application asks for it
+        vars(self.session)["connection"] = self._get_connection  # Session.connection() fires no event
         vars(self.session)["begin"] = self._begin_again
         for name, listener in listeners.items():
             event.listen(self.connection, name, listener)
         try:
             yield
         except Exception as error:
-            if self._misuse_repeats:  # the application may have suppressed that error, and run into another one
+            if self._misuse_repeats:  # the application may have suppressed TransactionMisused, and then failed
                 mark_misuse(error)
             raise
         finally:
@@ -118,8 +120,8 @@ class GuardedSession:
     def open(self) -> None:
         """Open and mark the transaction before its first statement, and check before later ones that it is still open.
 
-        Opening it earlier would make a handler's other work count as time idle in a transaction. From now on, `abort`
-        or the death of the process releases the transaction's locks even during a statement.
+        Opening it earlier would make a handler's other work count as time idle in a transaction. Once it is marked,
+        `abort` or the death of the process releases its locks even during a statement.
         """
         if self._has_begun:
             if _is_idle(self._driver_connection):
@@ -198,14 +200,14 @@ class GuardedSession:
             self._other_binds.popitem()[1].release()
 
     def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
-        """Wrap ``Session.connection``, which leads to the driver, whose statements fire no event."""
+        """Wrap ``Session.connection`` to `open` the transaction, because statements on the driver fire no event."""
         connection = type(self.session).connection(self.session, *args, **kwargs)
         if connection is self.connection and not self._has_begun:
             self.open()
         return connection
 
     def _begin_again(self, nested: bool = False) -> SessionTransaction:
-        """Wrap ``Session.begin``, which fails in every attempt unless it creates a savepoint."""
+        """Wrap ``Session.begin`` to mark its error as a misuse. Without *nested*, it would fail in every attempt."""
         try:
             return type(self.session).begin(self.session, nested=nested)
         except InvalidRequestError as error:
@@ -227,7 +229,8 @@ class GuardedSession:
 
     def _on_rollback(self, *_: Any) -> None:
         if not is_flushing(self.session):  # a failed flush rolls back and raises its own error
-            # The worker cannot see whether an async handler is reacting to an exception, which is likely.
+            # A rollback usually follows an exception that may not recur. In an async handler, the worker cannot see
+            # that exception, so it assumes that there is one.
             self._reject(_MISUSE_MESSAGE, repeats=self._loop is None)
 
     def _on_end(self, *_: Any) -> None:
@@ -261,7 +264,7 @@ class _ReadOnlyBind:
         self.message = _OTHER_BIND_MESSAGE.format(connection.engine.url.database)
         self._connection = connection
         self._reject = reject
-        # With the test helpers, it shares a transaction that already has writes.
+        # With the test helpers, this connection shares a transaction that already has writes.
         self._can_ask_server = connection.dialect.name == "postgresql" and not _query(connection, has_written())
         self._driver_connection = connection.connection.driver_connection
         self._in_transaction = self._can_ask_server and not _is_idle(self._driver_connection)
@@ -294,7 +297,7 @@ class _ReadOnlyBind:
             self._reject(self.message)
 
 
-# On the class, because adding and removing a listener for each job is slow.
+# The listener is on the Session class, because adding and removing a listener for each job is slow.
 @event.listens_for(Session, "after_begin")
 def _after_begin(session: Session, _transaction: Any, connection: Connection) -> None:
     if on_begin := vars(session).get(_ON_BEGIN):

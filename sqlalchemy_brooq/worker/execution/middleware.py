@@ -21,8 +21,8 @@ _RETURNED: Final = object()
 class MiddlewareCall:
     """A context manager that runs one middleware for one attempt. ``async with`` accepts sync middleware too.
 
-    Unlike ``contextlib.contextmanager``, it lets the generator neither suppress an exception nor replace one by which
-    the worker ends the attempt.
+    Unlike with ``contextlib.contextmanager``, the generator cannot suppress an exception. It can raise a different one,
+    unless the original is an interruption or a suspension, by which the worker ends the attempt.
     """
 
     def __init__(self, middleware: Middleware, claim: Claim) -> None:
@@ -61,7 +61,7 @@ class MiddlewareCall:
         name = self._generator.__name__
         try:
             yield
-            # After an error, the second yield may be an attempt to recover from it.
+            # A second yield after an error may be the middleware's reaction to that error, which need not recur.
             raise mark_misuse(RuntimeError(f"middleware {name} must yield only once"), repeats=error is None)  # noqa: TRY301
         except (StopIteration, StopAsyncIteration):
             pass

@@ -56,7 +56,7 @@ def decide(
         attempts: The `counted_attempts` of the claim.
         options: The handler's options.
         error: The handler's exception.
-        cause: Why the worker interrupted the handler. It decides the outcome if *error* is an interruption.
+        cause: Why the worker interrupted the handler. If *error* is an interruption, the cause decides the outcome.
         retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
     """
     if cause is None or not is_interruption(error):
@@ -90,7 +90,10 @@ def permanent_failure(error: BaseException) -> Outcome | None:
 
 
 def list_timeouts(outcome: Outcome, timeouts: Sequence[TimeoutError]) -> Outcome:
-    """If *outcome* is ``dead``, add the *timeouts* that have led to it to its error, so that a replay restarts them."""
+    """Add the *timeouts* of waits for messages to the error of *outcome*, if the outcome is ``dead``.
+
+    A replay restarts the waits that ``last_error`` lists.
+    """
     if outcome.event is not Event.DEAD or not timeouts:
         return outcome
     text = outcome.error or ""
@@ -119,7 +122,7 @@ def snooze(delay: timedelta) -> Outcome:
 
 
 def is_interruption(error: BaseException) -> bool:
-    """Return whether *error* is an `Interruption`, a ``CancelledError``, or a group containing only those.
+    """Return whether *error* is an `Interruption`, a ``CancelledError``, or a group with no other members.
 
     An exception raised ``from`` an interruption counts as the handler's own.
     """
@@ -129,7 +132,10 @@ def is_interruption(error: BaseException) -> bool:
 
 
 def suspension(error: BaseException) -> errors.Suspended | None:
-    """Return *error* if it is `Suspended`, or the combination of a group that contains nothing else."""
+    """Return *error* if it is `Suspended`, and ``None`` for any other exception.
+
+    A group that contains only suspensions is merged into one, with the shortest delay and all awaited messages.
+    """
     if not isinstance(error, BaseExceptionGroup):
         return error if isinstance(error, errors.Suspended) else None
     members = [member for member in map(suspension, error.exceptions) if member is not None]
@@ -183,7 +189,7 @@ def _state_delay(message: str, requested: timedelta | None, used: timedelta | No
 
 
 def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: bool) -> bool:
-    """Return whether ``on_invalid`` or, unless the error is *exempt* from it, ``retry_on`` rules out a retry."""
+    """Return whether ``on_invalid`` or ``retry_on`` rules out a retry. With *exempt*, ``retry_on`` is ignored."""
     if isinstance(error, errors.PayloadMismatch):
         return options.on_invalid == "dead"
     if exempt or options.retry_on is None or is_interruption(error):
@@ -197,7 +203,7 @@ def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: boo
 
 
 def _matches(error: BaseException, retry_on: RetryOn) -> bool:
-    """Return whether *retry_on* selects *error*, or a member if it is a group."""
+    """Return whether *retry_on* selects *error* or, for an exception group, any of its members."""
     is_match = isinstance(error, retry_on) if isinstance(retry_on, type | tuple) else retry_on(error)
     members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     return bool(is_match) or any(_matches(member, retry_on) for member in members)

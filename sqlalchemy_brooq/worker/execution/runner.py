@@ -43,7 +43,7 @@ if TYPE_CHECKING:  # OpenTelemetry is optional
     from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 _MAX_RESULT_CHARS: Final = 2**23
-"""Maximum length of a result as JSON. A larger one would delay the other outcomes in its batch."""
+"""Maximum length of a result as JSON. A larger result would delay the other outcomes in its batch."""
 
 
 class Runner:
@@ -106,14 +106,14 @@ class Runner:
             on_finished(attempt)
 
     def _enter_context(self, attempt: Attempt) -> JobSpan | None:
-        """Make the claim current, and start its span. This is not middleware, because a span records the outcome."""
+        """Make the claim current, and start its span. A span records the outcome, which middleware cannot see."""
         running_claim.set(attempt.claim)
         claim_state(attempt.claim).open_steps = self._open_steps
         tracer = tracing.active
         return None if tracer is None else tracer.start_span(attempt.claim)
 
     def _open_steps(self, claim: Claim) -> AttemptSteps:
-        # If claims referred to their attempts, every job would leave a reference cycle.
+        # The attempt is searched for: if claims referred to their attempts, every job would leave a reference cycle.
         attempt = next((attempt for attempt in self._tracker.all() if attempt.claim is claim), None)
         if attempt is None:
             raise LifecycleError("steps and parents are only available while the handler runs")
@@ -177,11 +177,11 @@ class Runner:
         return self._outcome_for(attempt, result)
 
     def _outcome_for(self, attempt: Attempt, result: Any) -> Outcome:
-        """Return the outcome for a handler's return value. A value that cannot be stored is dropped, with a mark."""
+        """Return the outcome for a handler's return value. If the value cannot be stored, set ``result_dropped``."""
         if (steps := claim_state(attempt.claim).steps) and steps.suspended:
-            raise steps.suspended  # it was swallowed, for example by gather(return_exceptions=True)
+            raise steps.suspended  # the handler swallowed it, for example with gather(return_exceptions=True)
         if (batch_error := claim_state(attempt.claim).batch_error) is not None:
-            raise batch_error  # it was swallowed, and the job would be done without its remaining rows
+            raise batch_error  # the handler swallowed it, and the job would be done without its remaining rows
         if result is None and attempt.handler.is_task:
             return SUCCESS
         if inspect.iscoroutine(result):
@@ -222,8 +222,8 @@ class Runner:
 
     def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:
         claim, options = attempt.claim, attempt.handler.options
-        # Inspecting the exception runs application code such as __str__, which may block or raise. Do it before
-        # concluding the attempt, while the watchdog can still time it out.
+        # Inspecting the exception runs application code such as __str__, which may block or raise. So it comes
+        # before the attempt is concluded, while the watchdog can still enforce the timeouts.
         try:
             outcome = attempt.outcome or self._decide(attempt, error)
             interrupted = retry.is_interruption(error)

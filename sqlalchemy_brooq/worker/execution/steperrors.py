@@ -29,7 +29,7 @@ class StepErrors:
 
     def __init__(self) -> None:
         self._raised: dict[str, Exception] = {}
-        self._tasks: dict[str, asyncio.Task[Any]] = {}  # those in which the exceptions were raised
+        self._tasks: dict[str, asyncio.Task[Any]] = {}  # the asyncio task in which each exception was raised
         self.stored: set[str] = set()
         """The steps whose error is in the database."""
         self._unhandled: set[str] = set()
@@ -41,7 +41,7 @@ class StepErrors:
         try:
             yield
         except Exception as error:
-            # To the steps that are nested in it, the end of this step is like the end of the attempt.
+            # If the error of a nested step also ends this step, it is unhandled, as if it had ended the attempt.
             nested = dict(list(self._raised.items())[earlier:])
             self._unhandled |= self._find_with_siblings(error, nested)
             if running_loop() and (task := asyncio.current_task()):
@@ -62,7 +62,10 @@ class StepErrors:
         return self._unhandled | self._find_with_siblings(error, self._raised.copy())
 
     def _find_with_siblings(self, error: BaseException, raised: Mapping[str, Exception]) -> set[str]:
-        """Also find the errors that ``gather`` drops: it raises the first, and the later ones only end their tasks."""
+        """Return the steps that `_find_unhandled` finds, and the concurrent steps whose errors ``gather`` has dropped.
+
+        ``gather`` raises only the first error. Each later error just ends its own asyncio task.
+        """
         unhandled = _find_unhandled(error, raised)
         later = dropwhile(lambda name: name not in unhandled, raised)
         return unhandled | {name for name in later if _has_ended(self._tasks.get(name), name, raised)}
@@ -86,9 +89,10 @@ def _find_unhandled(error: BaseException, raised: Mapping[str, Exception]) -> se
 
 
 def _find_retried(request: BaseException, raised: Mapping[str, Exception]) -> set[str]:
-    """Return the step that a *request* for a retry is about: the one that has raised it, or the last to fail before.
+    """Return the step that raised *request*, a signal to retry, or else the step whose error was being handled.
 
-    The errors of earlier steps have led the task into the branch with that step, which the retry must not leave.
+    The errors of earlier steps stay stored. They have led the task into its current branch, which the retry must take
+    again.
     """
     context: BaseException | None = request
     while context is not None:
@@ -99,13 +103,16 @@ def _find_retried(request: BaseException, raised: Mapping[str, Exception]) -> se
 
 
 def _find_steps(error: BaseException, raised: Mapping[str, Exception]) -> set[str]:
-    """Return the steps whose exception is *error*, a cause of it or a member."""
+    """Return the steps whose exception is *error*, one of its causes, or a member of an exception group in it."""
     related = set(map(id, related_exceptions(error)))
     return {name for name, each in raised.items() if not related.isdisjoint(map(id, _leaves(each)))}
 
 
 def _leaves(error: BaseException) -> list[BaseException]:
-    """Return the members of a group, which ``except*`` puts into new groups, or else *error* itself."""
+    """Return the innermost members of an exception group, or *error* itself if it is not a group.
+
+    Groups cannot be compared by identity, because ``except*`` puts their members into new groups.
+    """
     if isinstance(error, BaseExceptionGroup):
         return [leaf for member in error.exceptions for leaf in _leaves(member)]
     return [error]
@@ -121,7 +128,7 @@ def encode_error(error: Exception) -> str:
 
 
 def rebuild_error(stored: str) -> Exception:
-    """Return an exception like the one that `encode_error` got, without importing a module or calling a constructor."""
+    """Rebuild an exception from the result of `encode_error`, without importing a module or calling a constructor."""
     return _rebuild(json.loads(json.loads(stored)["exception"]), _imported_classes())
 
 
@@ -159,7 +166,7 @@ def _rebuild(stored: Mapping[str, Any], classes: Mapping[str, type[Exception]]) 
 
 
 def _allocate(cls: type, message: str, members: list[Exception]) -> Exception | None:
-    """Return an uninitialized instance of a subclass of *cls*, or ``None`` if the class does not allow one."""
+    """Return an uninitialized instance of a subclass of *cls*, or ``None`` if no such instance can be created."""
     allocate: Any = next(base.__new__ for base in cls.__mro__ if inspect.isbuiltin(vars(base).get("__new__")))
     # Exception groups and pydantic's ValidationError cannot exist without a title and a list.
     for arguments in ((), (message, members)):
@@ -171,13 +178,17 @@ def _allocate(cls: type, message: str, members: list[Exception]) -> Exception | 
 
 @lru_cache
 def _rebuilt_class(cls: type) -> type:
-    """Return a subclass whose text is the stored message. That of *cls* may need attributes that were not stored."""
+    """Return a subclass of *cls* whose ``str()`` is the stored message.
+
+    The ``__str__`` of *cls* may need attributes that were not stored.
+    """
     namespace = {
         "__module__": cls.__module__,
         "__qualname__": cls.__qualname__,
         "__str__": lambda self: self._stored_message,
         "__repr__": lambda self: f"{cls.__name__}({self._stored_message!r})",
-        "__getattr__": _raise_missing_attribute,  # an inherited one would delegate to an object that was not stored
+        # An inherited __getattr__ might delegate to an object that was not stored.
+        "__getattr__": _raise_missing_attribute,
         "_stored_message": "",
     }
     return type(cls.__name__, (cls,), namespace)
@@ -191,11 +202,11 @@ def _raise_missing_attribute(error: Exception, name: str) -> NoReturn:
 
 
 def _imported_classes() -> dict[str, type[Exception]]:
-    """Return the exception classes of this process by name. Unlike a module, this has those that a function creates."""
+    """Return the exception classes of this process by name, including classes that were defined inside a function."""
     classes: list[type[Exception]] = [Exception]
     for cls in classes:
         classes.extend(subclass for subclass in type.__subclasses__(cls) if "_stored_message" not in vars(subclass))
-    return {_name_of(cls): cls for cls in classes}  # the newest of a name wins
+    return {_name_of(cls): cls for cls in classes}  # of several classes with one name, the last wins
 
 
 def _name_of(cls: type) -> str:

@@ -54,7 +54,7 @@ from sqlalchemy_brooq.worker.store import JobStore
 LOAD_STEPS: Final = load_steps()
 SAVE_STEP: Final = save_step(is_progress=True)
 SAVE_SLEEP: Final = save_step(is_progress=False)
-SAVE_ERROR: Final = save_step(is_progress=False)  # a separate object, by which crash_everywhere names it
+SAVE_ERROR: Final = save_step(is_progress=False)  # crash_everywhere tells it from SAVE_SLEEP by identity
 DELETE_ERRORS: Final = delete_steps()
 LOAD_MESSAGES: Final = messages_sql.load_messages()
 SAVE_WAIT: Final = messages_sql.save_wait()
@@ -63,34 +63,35 @@ SAVE_TIMEOUT: Final = messages_sql.save_timeout()
 RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 
 _POLL_INTERVAL: Final = 0.02
-"""Seconds between checks by a sleep for the end of concurrent steps."""
+"""Seconds between checks whether the concurrent steps and waits of an async handler have ended."""
 _OPEN_SENDER_DELAY: Final = timedelta(milliseconds=500)
 """How long a wait is extended at a time, while its message is in a transaction that may still commit."""
 _LOCKED: Final = object()
+"""The result of a write that would have had to wait for another transaction."""
 _enclosing_steps: Final[ContextVar[tuple[_Key, ...]]] = ContextVar("brooq_steps", default=())
 
 
 class _Key(NamedTuple):
-    """Identifies a step, a sleep or a wait. Steps and sleeps share their names, and messages have their own."""
+    """Identifies a step, a sleep or a wait. Steps and sleeps share one namespace, and messages have another."""
 
     kind: Literal["step", "message"]
     name: str
 
 
 class _Message(NamedTuple):
-    """How a wait has ended."""
+    """The result of a wait: a message or a timeout."""
 
     value: str | None
     """The message as JSON text; ``None`` after a timeout."""
 
 
 class AttemptSteps:
-    """The steps of one attempt, and its access to the results of its parents.
+    """The steps of one attempt, and the attempt's access to the results of the job's parents.
 
     Args:
-        attempt: The attempt.
+        attempt: The attempt whose handler runs the steps.
         tracker: Is told if the lease turns out to be lost.
-        store: Uses a private connection, because handlers may hold all connections of the application's pool.
+        store: Runs the statements on a private connection, because handlers may have exhausted the application's pool.
         encode: Returns a result as JSON text.
         run_blocking: Runs a blocking function on behalf of an async handler.
     """
@@ -117,9 +118,10 @@ class AttemptSteps:
         self._used: set[_Key] = set()
         self._failed: set[_Key] = set()
         self._running: set[_Key] = set()
-        self._deadlines: dict[_Key, datetime] = {}  # of the unfinished sleeps and waits
+        self._deadlines: dict[_Key, datetime] = {}  # when each unfinished sleep or wait ends
         self._now = attempt.claim.claimed_at.astimezone(UTC)  # the latest reading of the database's clock
-        # Concurrent waits time out while the same number of steps, sleeps and waits has been started.
+        # The timeouts of waits, grouped by how many steps, sleeps and waits had been started when they were raised.
+        # Concurrent waits therefore end up in the same group.
         self._timeouts: dict[int, list[TimeoutError]] = {}
         self._in_threads: set[_Key] = set()  # the steps of an async handler whose sync function is running
         self.suspended: Suspended | None = None
@@ -199,7 +201,7 @@ class AttemptSteps:
             await self._suspend_after_steps(key, partial(self._save_wait, key, timedelta(0)))
         if message.value is None:
             timeout = self._time_out(key)
-            # If this makes the job dead, its replay has to restart the waits that are timing out beside it too.
+            # Let concurrent waits record their timeouts first. If the job ends up dead, its replay restarts them all.
             while any(each.kind == "message" for each in self._running.copy()):  # noqa: ASYNC110 - in other threads
                 await asyncio.sleep(_POLL_INTERVAL)
             raise timeout
@@ -208,10 +210,11 @@ class AttemptSteps:
     def forget_unhandled(self, error: BaseException) -> None:
         """Delete the stored errors that the task has not handled after all, because its attempt ends with *error*.
 
-        If this fails, the next attempt raises such an error again, and forgets it then.
+        If the deletion fails, the next attempt raises the stored error again, and deletes it then.
         """
         with self._errors_lock, suppress(Interruption, Exception):
-            claim_state(self._claim).closed = True  # tasks that the handler has left behind must not store them again
+            # Asyncio tasks that the handler has left behind must not store the errors again.
+            claim_state(self._claim).closed = True
             if names := self._errors.stored & self._errors.unhandled(error):
                 self._save("errors", self._store.execute, DELETE_ERRORS, steps=[ERROR_PREFIX + name for name in names])
 
@@ -227,8 +230,8 @@ class AttemptSteps:
                 await asyncio.sleep(_POLL_INTERVAL)
 
     def unhandled_timeouts(self, error: BaseException) -> list[TimeoutError]:
-        """Return the timeouts of waits that are part of *error*, and the concurrent ones, which ``gather`` drops."""
-        # By their text, because asyncio copies a TimeoutError that comes from another thread.
+        """Return the timeouts in *error*, and the timeouts of concurrent waits, which ``gather`` has dropped."""
+        # They are compared by their text, because asyncio copies a TimeoutError that comes from another thread.
         raised = {str(each) for each in related_exceptions(error) if isinstance(each, TimeoutError)}
         groups = [group for group in self._timeouts.copy().values() if not raised.isdisjoint(map(str, group))]
         return [timeout for group in groups for timeout in group]
@@ -287,7 +290,7 @@ class AttemptSteps:
             await self._run_blocking(partial(self._save_errors, errors))
 
     def _update_sleep(self, key: _Key, duration: DurationLike) -> bool:
-        """Start a sleep, or look up how much of it remains. Return whether the attempt has to end."""
+        """Start a sleep, or look up how much of it remains. Return whether the job has to be suspended."""
         stored = self._load().get(key.name)
         if stored and not _time_left(stored):
             return False
@@ -297,7 +300,7 @@ class AttemptSteps:
         return True
 
     def _receive(self, key: _Key, duration: DurationLike) -> _Message | None:
-        """Return how a wait has ended, or ``None`` if the attempt has to end. A message is stored like a result."""
+        """Return the result of a wait, or ``None`` if the job has to be suspended. A message is stored like a step."""
         received = self._load().get(RECEIVED_PREFIX + key.name)
         if received is not None:
             return _Message(received.value)
@@ -309,16 +312,18 @@ class AttemptSteps:
         return _Message(self._save_progress(f"message {key.name!r}", RECEIVED_PREFIX + key.name, message.value).value)
 
     def _find_message(self, key: _Key, duration: DurationLike) -> Any:
-        """Return the row of a message or of its timeout, or ``None`` if the attempt has to end."""
+        """Return the row of a message or of its timeout, or ``None`` if the job has to be suspended."""
         known = (self._load_messages() if self._messages is None else self._messages).get(key.name)
-        # If it is computed from a deadline, a timedelta may be negative by the time that it no longer matters.
+        # A timedelta that the task computes from a deadline may be negative in a later attempt. Once the wait or its
+        # message exists, the duration no longer matters, so it is not validated.
         timeout = timedelta(0) if known and isinstance(duration, timedelta) else _parse_duration(duration)
         if _is_decided(known):
             return known
         wait = self._save_wait(key, timeout)
         is_due = wait.time_left <= timedelta(0)
         has_open_sender = is_due and not self._close_predecessors(key)
-        message = self._load_messages().get(key.name)  # from now on, the resolver wakes the job for a new one
+        # Now that the wait is stored, the resolver wakes the job for any message that this read misses.
+        message = self._load_messages().get(key.name)
         if _is_decided(message):
             return message
         if is_due and not has_open_sender:
@@ -330,7 +335,7 @@ class AttemptSteps:
         return None
 
     def _close_predecessors(self, key: _Key) -> bool:
-        """Return False if an open transaction has sent the message to a job that this one continues."""
+        """Return False if an open transaction has sent the message to a predecessor of this replayed job."""
         if not self._predecessors:
             return True
         parameters = {"message": key.name, "predecessors": self._predecessors}
@@ -356,8 +361,8 @@ class AttemptSteps:
     async def _suspend_after_steps(self, key: _Key, read_clock: Callable[[], object]) -> NoReturn:
         """Suspend the job once the rest of the task has come to a stop.
 
-        Concurrent steps could not be stored once the attempt has ended, and would run again. And after a step or a wait
-        has finished, the task may go on to another one, or cancel this one because the other has won a race.
+        Concurrent steps could not be stored once the attempt has ended, and would run again. Also, when a concurrent
+        step or wait finishes, the task may start another, or cancel the sleep or wait *key* because it has lost a race.
         """
         self._running.difference_update(_enclosing_steps.get())
         try:
@@ -430,11 +435,11 @@ class AttemptSteps:
         return row
 
     def _save(self, subject: str, execute: Callable[..., Rows | None], statement: Executable, **parameters: Any) -> Any:
-        """Run a *statement* that has the fence, and return its row, or `_LOCKED` if *execute* returns ``None``."""
+        """Run a fenced *statement* with retries, and return its row, or `_LOCKED` if *execute* returns ``None``."""
         return self._retry(partial(self._try_save, subject, partial(execute, statement, **parameters)))
 
     def _try_save(self, subject: str, write: Callable[..., Rows | None]) -> Any:
-        """Like `_save`, but return ``None`` if another transaction has locked the job."""
+        """Make one try of `_save`. Return ``None`` if another transaction has locked the job."""
         attempt, claim, lease = self._attempt, self._claim, self._store.lease.total_seconds()
         if not attempt.given_up:
             # The heartbeat skips the job while a step locks it, which in a tight loop is most of the time.
@@ -465,7 +470,10 @@ class AttemptSteps:
 
 
 class _ParentWithoutResult(Parent):
-    """A parent whose result was dropped. The tuple holds the error, so that unpacking it does not give ``None``."""
+    """A parent whose result could not be stored, and whose `result` raises `ResultUnavailable`.
+
+    Unpacking the tuple bypasses the property, so the field holds the error instead of a misleading ``None``.
+    """
 
     __slots__ = ()
 

@@ -1,6 +1,6 @@
 """Commits an outcome together with a transactional handler's writes, chained jobs and ``on_success`` callbacks.
 
-The fenced update of the job follows all of their statements. If the lease was lost, everything is rolled back.
+The fenced update of the job comes after all these writes. If the lease was lost, everything is rolled back.
 """
 
 from __future__ import annotations
@@ -50,12 +50,12 @@ class LockConflict(BrooqError, RuntimeError):  # noqa: N818
 class AttemptTransaction:
     """The transaction in which one attempt is settled.
 
-    Exceptions raised before the attempt is concluded propagate, and count as the handler's. Later ones fail the
-    attempt here, and propagate only to be seen by middleware and logged.
+    Exceptions raised before the attempt is concluded propagate, and the `Runner` settles the attempt. After a later
+    exception, this class fails the attempt itself. The exception then propagates only for the middleware and the log.
 
     Args:
-        tracker: Receives the result.
-        attempt: The attempt.
+        tracker: Is told whether the outcome was committed.
+        attempt: The attempt to settle.
     """
 
     _guarded: GuardedSession
@@ -155,8 +155,8 @@ class AttemptTransaction:
             self._tracker.mark_written(attempt, self._outcome)
             attempt.outcome = self._outcome
             return
-        # The fence did not match. Usually the lease is lost, and this failure will not be written either. But if the
-        # handler changed its own row, that has now been rolled back and the job still needs an outcome.
+        # The fence did not match. Usually the lease is lost, and the failure below will not be written either. But if
+        # the handler changed its own row, that change has now been rolled back, and the job still needs an outcome.
         attempt.fenced_out = True
         message = "the handler modified its own job row and was rolled back; raise brooq.CancelJob to cancel the job"
         self._tracker.fail(attempt, mark_misuse(TransactionMisused(message)))
@@ -174,21 +174,26 @@ class AttemptTransaction:
 
     @contextlib.contextmanager
     def _watch_ping(self, socket: SocketHandle) -> Iterator[None]:
-        self._attempt.watch_connection(socket, max_wait=CONNECT_TIMEOUT)  # after that, a new connection is quicker
+        # If the ping takes longer than CONNECT_TIMEOUT, opening a new connection is quicker than waiting.
+        self._attempt.watch_connection(socket, max_wait=CONNECT_TIMEOUT)
         try:
             yield
         finally:
             self._attempt.forget_connection()
 
     def _check_after_error(self) -> None:
-        """Report an ended transaction instead of the handler's error, which would suggest that it was rolled back."""
+        """Raise `TransactionMisused` if the application ended the transaction before it failed.
+
+        The original error alone would suggest that the writes were rolled back.
+        """
         self._attempt.watch_connection(self._guarded)
-        with contextlib.suppress(DBAPIError, PendingRollbackError):  # the second follows a failed savepoint
+        with contextlib.suppress(DBAPIError, PendingRollbackError):  # a failed savepoint causes the latter
             self._guarded.check_not_ended()
 
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
-        # Our own statement must return within a lease. The handler's writes below are subject to its timeouts.
+        # The worker's own statement must return within a lease. The writes below are the handler's, so the handler's
+        # timeouts apply to them.
         self._attempt.watch_connection(self._guarded)
         self._guarded.open()
         self._attempt.lend_connection(self._guarded)
@@ -213,7 +218,8 @@ class AttemptTransaction:
         session.flush()
         while True:
             try:
-                with connection.begin_nested():  # that of the session would call its after_commit listeners
+                # session.begin_nested() would call the session's after_commit listeners.
+                with connection.begin_nested():
                     previous = connection.scalar(set_lock_timeout(), {"limit": _CHAIN_LOCK_TIMEOUT})
                     api.enqueue_many(session, jobs)
                     connection.execute(set_lock_timeout(), {"limit": previous})
@@ -229,9 +235,9 @@ class AttemptTransaction:
         return self._outcome
 
     def _try_commit(self, outcome: Outcome) -> bool:
-        """Write *outcome* and commit, unless the lease is lost. Return False to retry a locked row."""
+        """Write *outcome* and commit, unless the lease is lost. Return False if a locked row needs another try."""
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
-        # A plain success checks the mark itself, which saves a round trip.
+        # The statement for a plain success also checks the transaction's mark, which saves a round trip.
         if outcome is SUCCESS and store.mark_done(connection, claim, if_marked=self._guarded.is_marked):
             written, wakes_resolver = True, False
         else:
@@ -258,7 +264,7 @@ class AttemptTransaction:
         return False
 
     def _write(self, outcome: Outcome) -> tuple[bool, bool]:
-        """Call `store.settle_one`, dropping progress or a result that is rejected."""
+        """Call `store.settle_one`. If the database rejects the progress or the result, try again without it."""
         connection = self._guarded.connection
         if (simpler := outcome.simplified()) is None:
             return store.settle_one(connection, self._claim, outcome)

@@ -1,1 +1,1 @@
-"""The background services of a worker. Each is a `Service` with a thread of its own, or a part of one."""
+"""The background services of a worker. Each `Service` has a thread; `hooks` and `messages` run on the resolver's."""

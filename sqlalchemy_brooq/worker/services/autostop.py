@@ -1,4 +1,4 @@
-"""When a worker stops by itself: at the end of a burst, at a limit on jobs or memory, or to kill a handler."""
+"""Stops a worker from within: at the end of a burst, at a limit on jobs or memory, or to kill a handler."""
 
 from __future__ import annotations
 
@@ -23,21 +23,24 @@ KILL_MARGIN: Final = 5.0
 EXIT_TIMEOUT: Final = 6.0
 """Seconds that a process has for its lifespans and exit functions once it has abandoned handlers."""
 RELEASE_DELAY: Final = timedelta(seconds=EXIT_TIMEOUT + 1)
-"""How long the jobs of these handlers wait. With a poll, they can start within ten seconds of a prompt exit."""
+"""How long the jobs of abandoned handlers wait before they are ready again.
+
+This outlasts the process, and leaves time for a poll to start them within ten seconds of even an immediate exit.
+"""
 
 StopReason = Literal["finished", "recycled"]
 
 
 @dataclass(slots=True)
 class ProcessKiller:
-    """Has the process killed if a handler does not stop. All queues of the process share it."""
+    """Has the process killed if a handler does not stop. All queues of the process share one instance."""
 
     grace: float
-    """The longest ``shutdown_grace`` of these queues, in seconds."""
+    """The longest ``shutdown_grace`` among the queues of the process, in seconds."""
     request: Callable[[float], None]
     """Asks for a stop, and for the process to be killed by a monotonic deadline."""
     deadline: float | None = None
-    """That deadline, once it was requested."""
+    """The monotonic time by which the process is killed, or ``None`` if no kill has been requested."""
 
 
 class ExitTimer:
@@ -48,7 +51,11 @@ class ExitTimer:
         self._started = threading.Lock()
 
     def start(self) -> timedelta:
-        """Exit with code 1 in `EXIT_TIMEOUT`, unless an earlier call has. Return when the process has surely ended."""
+        """Schedule an exit with code 1 in `EXIT_TIMEOUT` seconds, unless one is already scheduled.
+
+        Returns:
+            The time after which the process has certainly ended.
+        """
         if self._started.acquire(blocking=False):
             # Unlike a Python thread, this timer works while a handler holds the GIL, and after exit functions begin.
             faulthandler.dump_traceback_later(EXIT_TIMEOUT, file=self._devnull, exit=True)
@@ -68,27 +75,30 @@ class RunOptions:
     burst: bool = False
     """Fire due schedules only once, and stop when no work is left."""
     schedules: bool = True
-    """Whether to fire schedules. In a burst with several processes, only the first one does."""
+    """Whether to fire schedules. In a burst with several processes, only the first process does."""
     max_jobs: int | None = None
     is_replaceable: Callable[[], bool] = lambda: True
     """Returns whether another process can take over soon. Until then, `max_jobs` is not enforced."""
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
     recycling: threading.Event = field(default_factory=threading.Event)
-    """Set when any queue of the process has reached one of these two limits."""
+    """Set when any queue of the process has reached `max_jobs` or `max_memory`."""
     on_drained: Callable[[StopReason], None] = lambda _: None
-    """Tells the worker's owner that it holds no jobs and takes no more. Called repeatedly until it is stopped."""
+    """Called when the worker holds no jobs and takes no more, and then repeatedly until the worker is stopped."""
     killer: ProcessKiller | None = None
-    """Without it, time limits are soft."""
+    """Enforces hard time limits by killing the process. If ``None``, time limits are soft."""
     exit_timer: ExitTimer | None = None
-    """Without it, the process may outlive the worker, so the jobs of abandoned handlers are left to their leases."""
+    """Ends the process after the worker has abandoned handlers.
+
+    If ``None``, the process may outlive the worker, so the handlers' jobs stay claimed until their leases expire.
+    """
     on_created: Callable[[str], None] = lambda _: None
-    """Tells the worker's owner its name, before it claims a job."""
+    """Called with the worker's name before the worker claims a job."""
     exited_workers: Callable[[], Collection[str]] = tuple
-    """Returns the names of workers whose process the owner has seen die, and whose leases may not have expired yet."""
+    """Returns the names of workers whose process is known to have died, but whose leases may not have expired yet."""
 
     def select(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
-        """Return those of *handlers* that the worker serves."""
+        """Return the *handlers* whose topics the worker serves."""
         return {
             topic: handler
             for topic, handler in handlers.items()
@@ -97,7 +107,7 @@ class RunOptions:
 
 
 class AutoStop(Service):
-    """Decides that the worker takes no more jobs, and asks for it to be stopped.
+    """Decides when the worker takes no more jobs, and then asks the worker's owner to stop it.
 
     Args:
         options: The limits and the stop callbacks.
@@ -131,13 +141,13 @@ class AutoStop(Service):
         self._apply_max_jobs()
 
     def run_once(self) -> float:
-        """Request the stop only once all outcomes are written, so that ``shutdown_grace`` interrupts no job."""
+        """Check the limits. Request a stop only once all outcomes are written, so that the stop interrupts no job."""
         self._apply_max_jobs()
         if used := self._executor.exceeded_memory:
             self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
         if self._options.recycling.is_set():
             self._stop_taking_jobs("recycled", "its process is being replaced")
-        # Read before the tracker: a job is tracked before it uses up the quota or starts.
+        # Read these values before the tracker's length: a job is tracked before it uses up the quota or starts.
         options, reason, quota = self._options, self._reason, self._executor.quota
         if reason:
             self._executor.requeue_waiting()
@@ -150,7 +160,7 @@ class AutoStop(Service):
             self._stop_taking_jobs("recycled", f"it has reached --max-jobs {options.max_jobs}")
         elif options.burst and not self._jobs_left():
             self._stop_taking_jobs("finished", "no job is ready or running in its topics")
-        # A large FIFO backlog makes the query slow, and other services share its connection.
+        # A large FIFO backlog makes _jobs_left() slow. Wait longer then, because other services share the connection.
         return self.period + min(time.monotonic() - started, 1.0)
 
     def kill(self, attempt: Attempt) -> None:

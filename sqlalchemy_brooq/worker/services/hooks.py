@@ -1,10 +1,10 @@
 """Enqueues the *hook* of a dead or canceled job: a job of the topic in its ``on_failure``.
 
 However a job fails, even with plain SQL, PostgreSQL adds it to the partial index ``job_hook_due`` if it has an
-``on_failure``. One transaction sets its ``hook_id``, which removes it from the index, and inserts that job. So there is
-exactly one hook, and a job that succeeds costs nothing.
+``on_failure``. One transaction inserts the hook and sets the failed job's ``hook_id``, which removes that job from the
+index. So there is exactly one hook, and a job that succeeds costs nothing.
 
-The failed job is the hook's parent. The hook is never blocked, so no replay takes that parent's place.
+The failed job is the hook's parent. The hook is never blocked, so it keeps this parent even if the job is replayed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ BATCH_SIZE: Final = 200
 
 
 class HookEnqueuer:
-    """Passes over the jobs whose hook is due. Those that are locked or rejected are left for the next pass.
+    """Enqueues the hooks that are due, in batches. A job that is locked or rejected is left for the next pass.
 
     Args:
         transactions: Begins a transaction.
@@ -43,7 +43,7 @@ class HookEnqueuer:
         self.rejections = RejectionLog("enqueue the hook of")
 
     def run_batch(self) -> bool:
-        """Enqueue the next hooks, and return whether the pass has more."""
+        """Enqueue the next batch of hooks, and return whether the current pass needs another batch."""
         size = self._batch_size.value
         with self._transactions() as connection:
             ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "batch": size}))

@@ -28,15 +28,21 @@ LOCKED_RENEWALS_PER_LEASE: Final = 12
 REAP_BATCH_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
 REAP_DELAY_AFTER_OUTAGE: Final = 1.5 * MAX_RECONNECT_DELAY
-"""Seconds in which all workers can write the outcomes that an outage has held up, before those jobs are requeued."""
+"""Seconds that the reaper waits after an outage, so that all workers can first write their delayed outcomes."""
 WATCHDOG_BUSY_INTERVAL: Final = 0.05
 """The longest time between two checks while handlers are running, in seconds."""
 WATCHDOG_MIN_INTERVAL: Final = 0.005
 """The shortest time between two checks, in seconds. A timeout may fire this much late."""
 TRANSACTION_CHECK_INTERVAL: Final = 1.0
-"""Seconds between the checks whether a long transaction can still commit, and that its handler has to end it if not."""
+"""Seconds between checks whether a handler's long transaction can still commit.
+
+A handler whose transaction cannot commit has the same time to end it, before its connection is aborted.
+"""
 REACTION_TIME: Final = 0.5
-"""Seconds that an interrupted handler has to stop before its process is killed, even if both timeouts are equal."""
+"""Seconds that an interrupted handler has to stop before its process is killed.
+
+This matters if ``max_execution_timeout`` is equal or close to ``attempt_timeout``.
+"""
 
 
 class Heartbeat(Service):
@@ -69,7 +75,7 @@ class Heartbeat(Service):
         return delay
 
     def _renew(self, attempts: list[Attempt]) -> list[Attempt]:
-        """Renew the leases of *attempts*, and return those that were skipped."""
+        """Renew the leases of *attempts*, and return the attempts whose rows the statement skipped."""
         # Measured before the statement, so that a lease never expires later here than in the database.
         lease_end = time.monotonic() + self._lease
         skipped = []
@@ -121,7 +127,7 @@ class Reaper(Service):
 
     Args:
         store: Runs the statements.
-        reporter: Reports the jobs.
+        reporter: Reports the jobs that were requeued, marked dead or canceled.
         handlers: The handlers by topic.
         period: Seconds between iterations.
         first_delay: The longest that a job waits after its second requeue, in seconds.
@@ -152,7 +158,7 @@ class Reaper(Service):
         self._batch_size = BatchSize(REAP_BATCH_SIZE)
 
     def run_once(self) -> float:
-        """Process one batch of each kind, and continue immediately if any was full."""
+        """Process one batch each of expired leases, expired jobs and ended holds. Continue at once if any was full."""
         exited = set(self._exited_workers())
         if workers := exited - self._expired_workers:
             self._store.expire_leases(workers)
@@ -172,7 +178,10 @@ class Reaper(Service):
         return 0.0 if max(len(jobs), len(expired), holds) >= limit else self.period
 
     def recover(self) -> None:
-        """Prepare for either cause: an outage, which the other workers probably had too, or a slow batch."""
+        """Delay the next batch and make it smaller.
+
+        The iteration may have failed because of an outage, which the other workers probably had too, or a slow batch.
+        """
         self._had_outage = True
         self._batch_size.reduce()
 
@@ -234,13 +243,13 @@ class Watchdog(Service):
         running = self._executor.started()
         delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
         for attempt in running:
-            if attempt.awaits_database:  # it is settling in its own transaction
+            if attempt.awaits_database:  # the attempt is settling in its own transaction
                 attempt.abort_if_stalled(self._lease)
             else:
                 delay = min(delay, self._check_timeouts(attempt, now - attempt.started_at))
                 self._check_transaction(attempt, now)
                 self._check_hung(attempt, now)
-        require_native_threads(LifecycleError)  # a handler may import a module that applies the patch
+        require_native_threads(LifecycleError)  # a handler may import a module that monkey-patches threading
         return max(delay, WATCHDOG_MIN_INTERVAL)
 
     def _check_timeouts(self, attempt: Attempt, elapsed: float) -> float:
@@ -249,7 +258,8 @@ class Watchdog(Service):
         if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
             return remaining
         if attempt.connecting:
-            if elapsed >= CONNECT_TIMEOUT:  # with a very short attempt_timeout, it might never get to start
+            # Allow at least CONNECT_TIMEOUT, or a handler with a very short attempt_timeout might never start.
+            if elapsed >= CONNECT_TIMEOUT:
                 self._time_out_connecting(attempt, elapsed)
             return self.period
         if attempt.interrupted_at is None:
@@ -264,7 +274,7 @@ class Watchdog(Service):
         gave_up = attempt.give_up(cause)
         self._autostop.kill(attempt)
         if gave_up:
-            attempt.disconnect()  # the retry may need its locks
+            attempt.disconnect()  # the retry may need the locks of this attempt's transaction
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
 
@@ -276,7 +286,7 @@ class Watchdog(Service):
             if attempt.interrupted_at is not None and now - attempt.interrupted_at >= TRANSACTION_CHECK_INTERVAL:
                 attempt.disconnect()
         elif now >= max(attempt.started_at + TRANSACTION_CHECK_INTERVAL, self._check_leases_at):
-            # No notification tells of a change by plain SQL, or of any cancel if the worker polls.
+            # The worker is not notified if plain SQL changes the job. If it only polls, it is not notified of a cancel.
             self._check_leases_at = now + TRANSACTION_CHECK_INTERVAL
             self._check_leases()
 
@@ -293,7 +303,8 @@ class Watchdog(Service):
         if not (attempt.given_up and attempt.disconnect()) and not attempt.hung:
             attempt.hung = True
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.given_up)
-        # A lease that ran out during an outage is not a cancel: that handler has until its max_execution_timeout.
+        # If the interruption came from a lease that ran out during an outage, the job was not canceled. Its handler
+        # may then run until its max_execution_timeout.
         if attempt.hung and attempt.given_up and attempt.interrupted_at < attempt.lease_end:
             self._autostop.kill(attempt)
 

@@ -29,7 +29,10 @@ RESPONSE_TIMEOUT: Final = 3.0
 class Listener(Service):
     """Wakes the dispatcher when a job is enqueued, and calls *on_cancel* when one of the worker's jobs is canceled.
 
-    If notifications do not arrive, it assumes a transaction pooler and switches all connections to pooler mode.
+    It also wakes the resolver for new children and messages.
+
+    If notifications do not arrive, the listener assumes that there is a transaction pooler, and switches all of the
+    worker's connections to pooler mode.
     """
 
     name = "listener"
@@ -47,7 +50,7 @@ class Listener(Service):
         self.enabled = config.wakeup == "listen" and bool(dispatcher.handlers)
         self._connections = connections
         self._connection = connections.get(self.name)
-        # A session receives its own notifications even through a pooler, so the self-test borrows another one.
+        # A session receives its own notifications even through a pooler, so the self-test sends from another.
         self._sender = connections.transactions(SHARED, SELF_TEST_TIMEOUT + RESPONSE_TIMEOUT)
         self._dispatcher = dispatcher
         self._tracker = tracker

@@ -23,10 +23,12 @@ STUCK_AFTER: Final = 60.0
 
 
 class LoopMonitor(Service):
-    """Pings the handlers' event loop. While that is blocked, it is unhealthy and requeues jobs that cannot start.
+    """Pings the handlers' event loop.
+
+    While the loop is blocked, the monitor reports itself as unhealthy, and requeues the async jobs that cannot start.
 
     Args:
-        loop: The loop.
+        loop: The event loop for async handlers.
         executor: The worker's executor.
         on_unblocked: Wakes the dispatcher, which has claimed no async jobs in the meantime.
         enabled: Whether the worker has async handlers.

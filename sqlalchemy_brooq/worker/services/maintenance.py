@@ -40,7 +40,7 @@ MAX_BATCHES: Final = 100
 CATCH_UP_DELAY: Final = 1.0
 """Seconds between iterations while expired jobs remain."""
 SWEEP_BATCH_SIZE: Final = 50_000
-"""The number of dependencies, and of steps, that are checked for a missing job per retention period."""
+"""How many rows of each table in ``OWNED_TABLES`` are checked for a missing job per retention period."""
 PROGRESS_LOG_INTERVAL: Final = 30.0
 LOCK_TIMEOUT: Final = "100ms"
 """How long a deletion waits for a lock, for example on a row that references the job."""
@@ -61,7 +61,7 @@ SAMPLE_TIMEOUT: Final = 1.0
 SAMPLER_IDLE_TIMEOUT: Final = 120.0
 """Sampling stops this many seconds after the last scrape."""
 UNSERVED_AGE: Final = 10.0
-"""Seconds that a job without a handler here may be ready before it is reported. Its worker may just be starting."""
+"""Seconds that a job may be ready before its topic is reported as unserved. Its worker may just be starting."""
 _SAMPLE_QUERIES: Final[dict[SampleKind, Any]] = {
     SampleKind.READY_AGES: stats_sql.backlog_ages(),
     SampleKind.ACTIVE_COUNTS: stats_sql.active_counts(),
@@ -97,7 +97,7 @@ class Retention(Service):
         self._interval = config.retention_period.total_seconds()
         self._catch_up_delay = min(CATCH_UP_DELAY, self._interval)
         self._states_by_ttl = states_by_ttl(config)
-        self._cursors: dict[timedelta, Mapping[str, Any]] = {}  # of the unfinished scans, by TTL
+        self._cursors: dict[timedelta, Mapping[str, Any]] = {}  # the position of each unfinished scan, by TTL
         self._scan_at = 0.0
         self._swept_until: dict[Table, UUID | None] = {}
         self._logged_causes: set[str] = set()
@@ -127,7 +127,10 @@ class Retention(Service):
         return self._catch_up_delay if self._cursors else self._interval
 
     def recover(self) -> None:
-        """Reduce the batches: deferred constraints are checked by the commit, which has no ``statement_timeout``."""
+        """Reduce the batch size after any failure, because a slow commit is not reported as a statement timeout.
+
+        The commit checks the deferred constraints, and ``statement_timeout`` does not apply to it.
+        """
         self._batch_size.reduce()
 
     def _sweep(self) -> None:
@@ -173,11 +176,11 @@ class Retention(Service):
                 return
             self._cursors[ttl] = {"after_at": visited[-1].updated_at, "after_id": visited[-1].id}
         message = "retention: paused after %d batches, resuming in %g s. Raise QUEUE_RETENTION_BATCH to delete faster."
-        if self._batch_size.value == self._batch_size.maximum:  # otherwise that would not help
+        if self._batch_size.value == self._batch_size.maximum:  # after a timeout, a higher setting would not help
             log.warning(message, MAX_BATCHES, self._catch_up_delay)
 
     def _delete(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows, bool]:
-        """Delete one batch. Return the deleted rows, the rows that were tried, and whether no others are left."""
+        """Delete one batch. Return the deleted rows, the rows that were tried, and whether the scan is complete."""
         try:
             deleted, visited = self._delete_batch(states, parameters)
         except DBAPIError as error:
@@ -241,7 +244,7 @@ class Sampler(Service):
         transactions: Provides a transaction for each sample.
         cache: Receives the samples and reports scrapes.
         clock: Returns the monotonic time in seconds.
-        handled: The topics that have a handler. If another one has ready jobs and no worker, a warning says so once.
+        handled: The topics that have a handler. Any other topic with ready jobs and no worker is logged once.
     """
 
     name = "sampler"
@@ -343,7 +346,10 @@ def _purge(connection: Connection, jobs: Rows) -> Rows:
 def _purge_descendants(
     connection: Connection, parents: Rows, states: Collection[JobState], parameters: dict[str, Any]
 ) -> Rows:
-    """Delete up to a batch of the jobs that were kept for a replay of *parents*, instead of one generation per run."""
+    """Delete up to a batch of the descendants that were kept only in case the deleted *parents* were replayed.
+
+    Otherwise each run of retention would delete only one generation.
+    """
     deleted: list[Any] = []
     while failed := [parent.id for parent in parents if parent.state != JobState.DONE]:
         limits = {"ttl": parameters["ttl"], "batch": parameters["batch"] - len(deleted)}

@@ -1,18 +1,19 @@
-"""The resolver's work for messages: it wakes the jobs that are suspended for one.
+"""The resolver's work for messages: it wakes a suspended job when the message that the job waits for arrives.
 
 A sender only inserts a row into ``brooq_message``. An attempt that has waited long enough inserts the same key, so a
 message is either delivered or timed out. The deadline is in ``brooq_wait``, where it cannot collide with a sender.
 
-The messages that are not ``resolved`` are the work list. What happens to one depends on its job:
+The messages that are not ``resolved`` are the work list. What happens to a message depends on its job:
 
-- If the job is suspended for it, the job is made ready. The outcome of the attempt has listed the name in
-  ``job.receiving``, which tells this delay from all others. A locked job is tried again in the next pass.
-- If the job is running and has recorded a wait for it, the attempt may have missed it and be about to end. The message
-  stays in the list, and is passed over until then.
+- If the job is suspended for the message, it is made ready. The outcome of the attempt has listed the name in
+  ``job.receiving``, which distinguishes a wait from other delays. A locked job is tried again in the next pass.
+- If the job is running and has recorded a wait for the message, the attempt may have missed the message and be about to
+  end. The message stays in the list, and is skipped until the attempt has ended.
 - If the job was replayed before the message committed, the copy that continues it gets the message, and these rules
   apply to that job.
-- Otherwise the job will find it: an attempt reads the messages after its claim, and again after it records a wait. It
-  also reads those of the jobs that it continues, because a replay and the resolver may not have seen each other.
+- Otherwise the job will find the message itself: an attempt reads the messages after its claim, and again after it
+  records a wait. It also reads the messages of the jobs that it continues, because a replay and the resolver may not
+  have seen each other's writes.
 """
 
 from __future__ import annotations

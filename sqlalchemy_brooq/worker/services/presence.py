@@ -19,13 +19,13 @@ from sqlalchemy_brooq.worker.service import Service, ServiceConnection
 
 MIN_TTL: Final = timedelta(seconds=6)
 MAX_TTL: Final = timedelta(seconds=45)
-"""Bounds of the time for which a silent worker stays listed. Between them, it is the lease."""
+"""Bounds of the time for which a silent worker stays listed. Within these bounds, that time equals the lease."""
 RENEWALS_PER_TTL: Final = 3
 LOCK_TIMEOUT: Final = "10ms"
 
 
 class Presence(Service):
-    """Lists the worker called *worker* until it withdraws. Failures affect neither its jobs nor its health."""
+    """Renews the row of *worker* until `withdraw` is called. A failure affects neither jobs nor the worker's health."""
 
     name = "presence"
     essential = False
@@ -51,12 +51,12 @@ class Presence(Service):
         self._warned = self._is_stopping = False
 
     def mark_stopping(self) -> None:
-        """Leave the live workers, but keep the row, so that the jobs that still run do not look abandoned."""
+        """Stop counting as a live worker, but keep the row, so that the jobs that still run do not look abandoned."""
         self._statement, self._is_stopping = self._register_stopping, True
         self.wake()
 
     def withdraw(self) -> None:
-        """Delete the row in the background, and then exit. If that fails, the row expires."""
+        """Delete the row in the background, and then stop the service. If the deletion fails, the row expires."""
         self._statement = self._unregister
         self.wake()
 

@@ -1,18 +1,20 @@
 """The resolver releases a blocked job once all its parents have ended, or cancels it if a required one has failed.
 
-A blocked job watches one unfinished parent at a time: ``waits_for`` names it, and it is flagged ``awaited``. However
-that parent ends, even with plain SQL, PostgreSQL adds it to the partial index ``job_awaited``. That index is the
-resolver's work list, so no event can be lost, and jobs that merely wait cost nothing. A job watches its parents in
-descending ID order and never looks back, which keeps the work linear in their number.
+A blocked job watches one unfinished parent at a time: the job's ``waits_for`` names the parent, and the parent is
+flagged ``awaited``. However that parent ends, even with plain SQL, PostgreSQL adds it to the partial index
+``job_awaited``. That index is the resolver's work list, so no event can be lost, and jobs that merely wait cost
+nothing. A job watches its parents in descending ID order and never looks back, which keeps the work linear in their
+number.
 
-A job whose parents or place in the FIFO order have changed is `UNRESOLVED`, as is a new one. Before it watches a
-parent, the resolver repairs what concurrent enqueues and replays cannot see of each other:
+A job whose parents or place in the FIFO order have changed is `UNRESOLVED`, as is a new job. Before such a job
+watches a parent, the resolver repairs what concurrent enqueues and replays cannot see of each other:
 
 - A failed parent that has a replay is replaced by that copy.
-- A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` they would wait for each other.
-  This is checked from both ends of an edge, so it does not matter which of the two jobs commits last.
+- A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` a child and a parent behind it
+  would wait for each other. The order is checked from both ends of an edge, so it does not matter which of the two jobs
+  commits last.
 
-It also wakes the jobs that wait for a message (`messages`), and enqueues failure hooks (`hooks`).
+The resolver also wakes the jobs that wait for a message (`messages`), and enqueues failure hooks (`hooks`).
 
 Every worker runs a resolver. None of them waits for a lock; a locked job is tried again in the next pass.
 """
@@ -49,7 +51,7 @@ REPAIR_BATCH_SIZE: Final = 1_000
 """Blocked jobs per reaper period that are checked for a deleted parent."""
 MIN_DELAY: Final = 0.005
 MAX_DELAY: Final = 1.0
-"""Bounds of the seconds between two probes. The delay grows while nothing happens."""
+"""Bounds of the seconds between two queries for work. The delay grows until the resolver is woken."""
 BACKOFF_FACTOR: Final = 2
 
 Cursor = tuple[UUID, UUID]
@@ -75,7 +77,7 @@ class ResolverBatch:
 
         Args:
             cursor: The last job of the previous batch.
-            lost: Watched parents that cannot appear in the work list.
+            lost: Watched parents that cannot appear in the work list, because they were deleted or are not flagged.
             isolate: Use savepoints to skip jobs that an application's trigger or constraint rejects.
         """
         connection = self._connection
@@ -124,10 +126,10 @@ class ResolverBatch:
             self.repaired += len(moved)
 
     def _cancel_failed(self, ids: set[UUID]) -> set[UUID]:
-        """Cancel those of *ids* whose required parent has failed and has no replay. Return those that can run.
+        """Cancel the jobs among *ids* whose required parent has failed and has no replay. Return the jobs that can run.
 
-        A replay does not see a child that commits after it. Canceling that child before the replay has committed would
-        leave it out of the resumed workflow.
+        A job is left alone while a replay has locked its parent. The replay may not see the job, so canceling it now
+        would leave it out of the resumed workflow.
         """
         execute = self._connection.execute
         ids = ids.difference(execute(sql.lock_failed_parents(), {"job_id": ids}).scalars())
@@ -144,10 +146,13 @@ class ResolverBatch:
 
 
 class Resolver(Service):
-    """Runs a pass when woken, which a new child or the outcome of an awaited job does, or when a probe finds work.
+    """Releases or cancels blocked jobs, delivers messages and enqueues failure hooks.
+
+    Each iteration begins with one query that tells which kinds of work are due. A new child, a message, or an outcome
+    that a blocked job or a hook waits for wakes the service early.
 
     Args:
-        connection: The connection to use.
+        connection: The worker's shared connection.
         config: The queue's settings.
         reporter: Reports the canceled jobs.
         on_ready: Wakes this worker's dispatcher, which may not receive notifications.
@@ -181,7 +186,7 @@ class Resolver(Service):
         return list(self._hooks.rejections.job_ids)
 
     def on_wakeup(self) -> None:
-        """Look for work again soon: producers do not notify for commits that follow closely."""
+        """Look for work again soon: a producer does not send a notification for each of several quick commits."""
         self._delay = MIN_DELAY
 
     def run_once(self) -> float:
@@ -214,7 +219,7 @@ class Resolver(Service):
             self._on_success()
 
     def _find_lost_parents(self) -> list[UUID]:
-        """Check the next watched parents, and return those that were deleted by hand."""
+        """Check the next batch of watched parents, and return the IDs of any that were deleted or are not flagged."""
         parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
         with self._connection.transaction() as connection:
             parents = connection.execute(sql.watched_parents(), parameters).all()
@@ -248,5 +253,5 @@ class Resolver(Service):
             self.wake()
         for job in batch.canceled:
             self._reporter.canceled(job, job.last_error)
-            self.wake()  # it may have children
+            self.wake()  # the canceled job may have children
         self._rejections.report(batch.rejected.items())

@@ -17,16 +17,16 @@ CHECK_INTERVAL: Final = 1.0
 RENEWAL_INTERVAL: Final = DECLARATION_TTL.total_seconds() / 3
 BATCH_SIZE: Final = 500
 MAX_TICKS: Final = 200
-"""The most jobs per schedule and batch, so that one that is catching up does not hold up the others."""
+"""The most jobs per schedule and batch, so that a schedule that is catching up does not hold up the others."""
 MAX_PLANNING_TIME: Final = 0.25
 """Seconds after which a batch is cut short."""
 
 
 class Scheduler(Service):
-    """Fires the stored schedules and those that the queue declares, and keeps the rows of the latter up to date.
+    """Fires due schedules, whether stored or declared in code, and keeps the rows of the declared ones up to date.
 
     Args:
-        connection: The connection to use.
+        connection: The worker's shared connection.
         declarations: The queue's declarations, by name.
         burst: Fire only the schedules that are due at the start.
         enabled: False if another process fires the schedules of this burst.

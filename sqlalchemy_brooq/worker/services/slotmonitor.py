@@ -14,7 +14,7 @@ from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import JobStore
 
 BUSY_TIME: Final = 60.0
-"""Seconds for which all slots must have been busy, and a job ready."""
+"""Seconds for which all slots must have been busy, and a job must have been ready, before the warning."""
 
 
 class SlotMonitor(Service):
@@ -24,7 +24,7 @@ class SlotMonitor(Service):
         store: Searches for the ready jobs.
         executor: The worker's executor.
         topics: The topics that the worker serves.
-        limited: Those that have limits. More slots may not help their jobs.
+        limited: The topics with limits. They are ignored, because more slots may not help their jobs.
     """
 
     name = "slots"
@@ -45,7 +45,8 @@ class SlotMonitor(Service):
         """Count the busy slots. The database is asked only after they have all been busy for long enough."""
         now, slots = time.monotonic(), self._executor.slots
         has_free_slot = len(self._executor.running()) < slots
-        if has_free_slot and self._had_free_slot:  # a single one may be the moment between two jobs
+        # Require a free slot in two consecutive checks, because a single check may fall between two jobs.
+        if has_free_slot and self._had_free_slot:
             self._busy_since = now
         self._had_free_slot = has_free_slot
         if not (self._has_logged or has_free_slot) and now - self._busy_since >= BUSY_TIME and self._has_waiting_jobs():
