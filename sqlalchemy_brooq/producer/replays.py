@@ -100,15 +100,18 @@ def replay_many(
         restarted = requested.intersection(originals.values()) if restart else ()
         parameters = {**_parameters(originals), **asdict(attribution), "restart_id": restarted}
         rows = connection.execute(replays_sql.replay_batch(), parameters).all()
+        if not rows:
+            continue
         inserted = {row.id: originals[row.id] for row in rows}
-        children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all() if rows else []
+        children = connection.execute(dependencies_sql.adopt_children(), _parameters(inserted)).all()
         # A child is skipped while it has a failed parent, so it is tried again whenever a parent was replayed.
         remaining += sorted(child.id for child in children if child.has_failed_parent or child.id in requested)
         for row in rows:
             copies[originals[row.id]] = row.id
             changes.count(row.topic, created=True)
             changes.wakes_resolver |= bool(children or row.waits_for)
-        parents += inserted if children else ()
+        if children:
+            parents.extend(inserted)
     if parents:
         _move_descendants_back(connection, parents)
     return copies

@@ -49,7 +49,9 @@ class BatchSize:
 
     def reduce(self) -> bool:
         """Make the next batch smaller. Return False if the size is already 1."""
-        previous, self.value, self._successes = self.value, max(1, self.value // 4), 0
+        previous = self.value
+        self.value = max(1, previous // 4)
+        self._successes = 0
         return self.value < previous
 
     def reduce_after(self, error: BaseException, subject: str) -> bool:
@@ -69,7 +71,8 @@ class BatchSize:
         """Note that a batch has finished in time."""
         self._successes += 1
         if self._successes >= SUCCESSES_PER_DOUBLING:
-            self.value, self._successes = min(self.value * 2, self.maximum), 0
+            self.value = min(self.value * 2, self.maximum)
+            self._successes = 0
 
 
 class RejectionLog:

@@ -154,7 +154,7 @@ class Worker:
         maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
         temporary = connections.get("maintenance")
         period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
-        heartbeat = Heartbeat(self._store("heartbeat", max_timeout=float("inf")), tracker, config.lease)
+        heartbeat = Heartbeat(self._store("heartbeat", cap_timeout=False), tracker, config.lease)
         return [
             Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop, heartbeat.wake),
             self._loop_monitor,
@@ -175,13 +175,16 @@ class Worker:
     def _count_deleted(self, topic: str, count: int) -> None:
         self._metrics.deleted.labels(topic).inc(count)
 
-    def _store(self, name: str, max_timeout: float = MAX_STATEMENT_TIMEOUT) -> JobStore:
+    def _store(self, name: str, *, cap_timeout: bool = True) -> JobStore:
         """Return a store on the private connection called *name*."""
-        lease, timeout = self._config.lease, self._timeout(max_timeout)
+        lease, timeout = self._config.lease, self._timeout(capped=cap_timeout)
         return JobStore(self._connections.get(name), self.name, lease, timeout, json_deserializer(self._engine.dialect))
 
-    def _timeout(self, maximum: float = MAX_STATEMENT_TIMEOUT) -> float:
-        return min(max(self._config.lease.total_seconds() / RENEWALS_PER_LEASE, MIN_STATEMENT_TIMEOUT), maximum)
+    def _timeout(self, *, capped: bool = True) -> float:
+        """Return the seconds after which an unanswered statement is aborted."""
+        renewal_interval = self._config.lease.total_seconds() / RENEWALS_PER_LEASE
+        timeout = max(renewal_interval, MIN_STATEMENT_TIMEOUT)
+        return min(timeout, MAX_STATEMENT_TIMEOUT) if capped else timeout
 
     def start(self, app_context: AppContext) -> None:
         """Start all services, each in an *app_context* of its own."""
@@ -204,7 +207,9 @@ class Worker:
         """
         running = self._executor.running()
         hung = [attempt for attempt in running if attempt.hung]
-        summary = pluralize(len(running), "running handler") + (f", {len(hung)} of them hung" if hung else "")
+        summary = pluralize(len(running), "running handler")
+        if hung:
+            summary += f", {len(hung)} of them hung"
         self._log(LogEvent.WORKER_STOPPING, f"is stopping; {summary}")
         try:
             self._executor.stop_admitting()

@@ -117,7 +117,7 @@ class Attempt:
     _handler_connection: Abortable | None = None
     _watched_connection: Abortable | None = None
     _watched_since: float = 0.0
-    _max_wait: float = math.inf
+    _max_wait: float | None = None
 
     def __post_init__(self) -> None:
         state = claim_state(self.claim)
@@ -257,7 +257,7 @@ class Attempt:
         with _lock:
             self._handler_connection, self._watched_connection = connection, None
 
-    def watch_connection(self, connection: Abortable, max_wait: float = math.inf) -> None:
+    def watch_connection(self, connection: Abortable, max_wait: float | None = None) -> None:
         """Note that the worker waits for a response on *connection*, which `abort_if_stalled` may then abort.
 
         This disables `disconnect`, because the pool may soon hand the connection to another thread.
@@ -287,7 +287,9 @@ class Attempt:
         If `watch_connection` was given a shorter ``max_wait``, that limit applies instead.
         """
         with _lock:
-            deadline = self._watched_since + min(timeout, self._max_wait)
+            if self._max_wait is not None:
+                timeout = min(timeout, self._max_wait)
+            deadline = self._watched_since + timeout
             if self._watched_connection is not None and time.monotonic() >= deadline:
                 self._watched_connection.abort()
                 self._watched_connection = None
@@ -451,7 +453,10 @@ class OutcomeBuffer:
         """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""
         if self._ready:
             return 0.0
-        return max(0.0, min(due_at for due_at, _ in self._delayed) - now) if self._delayed else None
+        if not self._delayed:
+            return None
+        next_due_at = min(due_at for due_at, _ in self._delayed)
+        return max(0.0, next_due_at - now)
 
 
 def outcome_of(attempt: Attempt) -> Outcome:

@@ -149,11 +149,15 @@ class AttemptBatch:
             keys = _find_keys(execute, keyset, after, types, limit)
             # After waiting for a lock, PostgreSQL returns a changed key in the place of the old one. Keys that are
             # found twice were locked the first time, so they are in order.
-            for _ in range(_MAX_KEY_CHECKS if keyset.locks_rows else 0):
-                previous, keys = keys, _find_keys(execute, keyset, after, types, limit)
-                if keys == previous:
-                    break
-            rows = keyset.read_rows(execute(keyset.between(keys[0], keys[:size][-1], types))) if keys else []
+            if keyset.locks_rows:
+                for _ in range(_MAX_KEY_CHECKS):
+                    previous, keys = keys, _find_keys(execute, keyset, after, types, limit)
+                    if keys == previous:
+                        break
+            rows: list[Any] = []
+            if batch := keys[:size]:
+                query = keyset.between(batch[0], batch[-1], types)
+                rows = keyset.read_rows(execute(query))
         return keys, rows
 
     def _load_cursor(self, key: str) -> BatchCursor:

@@ -77,14 +77,15 @@ class EventReporter:
                 self._metrics.settled.labels(job.topic, OutcomeLabel.DEAD).inc()
                 error = "the lease expired more often than max_requeues allows"
                 _log_event(Event.DEAD, job, job.attempts, error)
-        if counts := self._requeued([job for job in jobs if job.state is not JobState.DEAD], "lease_expired"):
+        requeued = [job for job in jobs if job.state is not JobState.DEAD]
+        if counts := self._requeued(requeued, "lease_expired"):
             by_topic = ", ".join(f"{topic} {count}" for topic, count in sorted(counts.items()))
             workers = sorted({job.worker or "unknown" for job in jobs})
             extra = {"event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
             message = "reaper: requeued %d with an expired lease: %s; held by %s"
             log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
-        for job in jobs:
-            if job.state is not JobState.DEAD and job.requeues >= SUSPICIOUS_REQUEUES:
+        for job in requeued:
+            if job.requeues >= SUSPICIOUS_REQUEUES:
                 extra = {"event": LogEvent.JOB_REQUEUED_OFTEN.value, **job_fields(job.id, job.topic, job.attempts)}
                 message = (
                     "%s %s has lost its worker %d times, and may be killing it, for example by using too much memory;"
@@ -206,7 +207,9 @@ def _requeue_reason(outcome: Outcome) -> str:
         return "batch"
     if outcome.returned:
         return "prefetched"
-    return "shutdown" if outcome.delay is None or outcome.abandoned else "snoozed"
+    if outcome.delay is None or outcome.abandoned:
+        return "shutdown"
+    return "snoozed"
 
 
 def claim_fields(claim: Claim) -> dict[str, object]:

@@ -33,7 +33,10 @@ class MiddlewareCall:
 
     def __exit__(self, _type: object, error: BaseException | None, trace: TracebackType | None) -> None:
         with self._finishing(error, trace), closing(self._generator) as generator:
-            generator.send(None) if error is None else generator.throw(error)
+            if error is None:
+                generator.send(None)
+            else:
+                generator.throw(error)
 
     async def __aenter__(self) -> None:
         if inspect.isgenerator(self._generator):
@@ -47,7 +50,10 @@ class MiddlewareCall:
             return
         with self._finishing(error, trace):
             async with aclosing(self._generator) as generator:
-                await (generator.asend(None) if error is None else generator.athrow(error))
+                if error is None:
+                    await generator.asend(None)
+                else:
+                    await generator.athrow(error)
 
     def _check_yielded(self, value: object) -> None:
         if value is _RETURNED:

@@ -84,9 +84,11 @@ def failure(attempts: int, options: ResolvedOptions, error: BaseException, delay
 
 def permanent_failure(error: BaseException) -> Outcome | None:
     """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
-    if (misuse := errors.find_message_timeout(error) or find_misuse(error)) is None:
+    cause = errors.find_message_timeout(error) or find_misuse(error)
+    if cause is None:
         return None
-    return Outcome(Event.DEAD, error=format_error(error) if misuse is error else _with_cause(error, misuse))
+    text = format_error(error) if cause is error else _with_cause(error, cause)
+    return Outcome(Event.DEAD, error=text)
 
 
 def list_timeouts(outcome: Outcome, timeouts: Sequence[TimeoutError]) -> Outcome:
@@ -104,7 +106,9 @@ def list_timeouts(outcome: Outcome, timeouts: Sequence[TimeoutError]) -> Outcome
 def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     """Return a failure that uses no attempt, if the payload may come from a version that is still being deployed."""
     is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.PayloadMismatch)
-    if not is_rejected or options.on_invalid != "retry" or claim.claimed_at - claim.created_at >= DEPLOYMENT_WINDOW:
+    if not is_rejected or options.on_invalid != "retry":
+        return None
+    if claim.claimed_at - claim.created_at >= DEPLOYMENT_WINDOW:
         return None
     delay = min(options.backoff_max, MAX_DEPLOYMENT_DELAY)
     return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
@@ -212,7 +216,8 @@ def _matches(error: BaseException, retry_on: RetryOn) -> bool:
 def _retry_delay(failures: int, options: ResolvedOptions, error: BaseException) -> timedelta:
     failures = max(failures, 1)  # plain SQL may have reset attempts, but not requeues
     if isinstance(options.backoff, tuple):
-        return options.backoff[:failures][-1]
+        index = min(failures, len(options.backoff)) - 1  # the last delay repeats
+        return options.backoff[index]
     if options.backoff is not None:
         try:
             return parse_bounded_duration(options.backoff(failures, error))

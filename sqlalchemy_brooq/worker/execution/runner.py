@@ -236,7 +236,8 @@ class Runner:
         expected = deliberate or (interrupted and claim.interrupted)
         trace = None if expected else format_traceback(error, attempt.handler.function)
         # The cause of a PayloadMismatch may quote the payload.
-        if outcome is not None and outcome.error and not (deliberate and isinstance(error, PayloadMismatch)):
+        hides_traceback = deliberate and isinstance(error, PayloadMismatch)
+        if outcome is not None and outcome.error and not hides_traceback:
             outcome = replace(outcome, traceback=trace or format_traceback(error, attempt.handler.function))
 
         if outcome is not None and outcome.hold == "key" and not has_key_limit(options):

@@ -151,7 +151,9 @@ class AttemptSteps:
         """Implement `Claim.astep`."""
         with self._enter(name) as key:
             await self._asave_errors()
-            stored = await self._run_blocking(self._load) if self._stored is None else self._stored
+            stored = self._stored
+            if stored is None:
+                stored = await self._run_blocking(self._load)
             with self._errors.recording(key.name):
                 if key.name in stored:
                     return self._load_result(key.name, function, stored[key.name])
@@ -294,7 +296,11 @@ class AttemptSteps:
         stored = self._load().get(key.name)
         if stored and not _time_left(stored):
             return False
-        value = stored.value if stored else json.dumps({"sleep": _parse_duration(duration).total_seconds()})
+        if stored:
+            value = stored.value
+        else:
+            seconds = _parse_duration(duration).total_seconds()
+            value = json.dumps({"sleep": seconds})
         row = self._save(f"sleep {key.name!r}", self._store.execute, SAVE_SLEEP, step=key.name, json=value)
         self._set_deadline(key, row.now, _time_left(row))
         return True
@@ -309,11 +315,13 @@ class AttemptSteps:
             return None
         if message.timed_out:
             return _Message(None)
-        return _Message(self._save_progress(f"message {key.name!r}", RECEIVED_PREFIX + key.name, message.value).value)
+        received = self._save_progress(f"message {key.name!r}", RECEIVED_PREFIX + key.name, message.value)
+        return _Message(received.value)
 
     def _find_message(self, key: _Key, duration: DurationLike) -> Any:
         """Return the row of a message or of its timeout, or ``None`` if the job has to be suspended."""
-        known = (self._load_messages() if self._messages is None else self._messages).get(key.name)
+        messages = self._load_messages() if self._messages is None else self._messages
+        known = messages.get(key.name)
         # A timedelta that the task computes from a deadline may be negative in a later attempt. Once the wait or its
         # message exists, the duration no longer matters, so it is not validated.
         timeout = timedelta(0) if known and isinstance(duration, timedelta) else _parse_duration(duration)
@@ -447,9 +455,12 @@ class AttemptSteps:
             if attempt.lease_end - now < lease / 2 and any(self._store.renew([claim])):
                 attempt.lease_end = now + lease
             rows = write(held_id=claim.id, worker=self._tracker.worker, held_claimed_at=claim.claimed_at)
-            row = _LOCKED if rows is None else next(iter(rows), None)
-            if row is not None or any(self._store.still_held([claim])):
-                return row
+            if rows is None:
+                return _LOCKED
+            if rows:
+                return rows[0]
+            if any(self._store.still_held([claim])):
+                return None
         self._tracker.on_lease_lost(attempt)
         raise claim.cause or LeaseLost(f"the attempt ended before {subject} was stored")
 

@@ -148,7 +148,8 @@ class AutoStop(Service):
         if self._options.recycling.is_set():
             self._stop_taking_jobs("recycled", "its process is being replaced")
         # Read these values before the tracker's length: a job is tracked before it uses up the quota or starts.
-        options, reason, quota = self._options, self._reason, self._executor.quota
+        reason, quota = self._reason, self._executor.quota
+        options = self._options
         if reason:
             self._executor.requeue_waiting()
         if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):

@@ -56,6 +56,7 @@ class Heartbeat(Service):
         self._tracker = tracker
         self._lease = lease.total_seconds()
         self._renew_at = 0.0
+        self._is_first_renewal = True
         self.period = self._lease / RENEWALS_PER_LEASE
 
     def run_once(self) -> float:
@@ -68,8 +69,11 @@ class Heartbeat(Service):
                 self._check_leases(attempts)
             return delay
         # The first iteration runs even without attempts, so that no real renewal has to wait for the connection.
-        skipped = self._renew(attempts) if attempts or not self._renew_at else []
-        any_locked = skipped and self._check_leases(skipped)
+        any_locked = False
+        if attempts or self._is_first_renewal:
+            skipped = self._renew(attempts)
+            any_locked = bool(skipped) and self._check_leases(skipped)
+        self._is_first_renewal = False
         delay = self._lease / LOCKED_RENEWALS_PER_LEASE if any_locked else self.period
         self._renew_at = time.monotonic() + delay
         return delay
@@ -241,7 +245,9 @@ class Watchdog(Service):
                 attempt.abort_if_stalled(self._lease)
         self._executor.return_overdue(now)
         running = self._executor.started()
-        delay = min(self._max_delay, WATCHDOG_BUSY_INTERVAL) if running or len(self._tracker) else self._max_delay
+        delay = self._max_delay
+        if running or len(self._tracker):
+            delay = min(delay, WATCHDOG_BUSY_INTERVAL)
         for attempt in running:
             if attempt.awaits_database:  # the attempt is settling in its own transaction
                 attempt.abort_if_stalled(self._lease)
@@ -300,7 +306,8 @@ class Watchdog(Service):
         if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:
             return
         # The handler may be waiting for a dead server. Disconnecting is safe: its writes are rolled back anyway.
-        if not (attempt.given_up and attempt.disconnect()) and not attempt.hung:
+        has_disconnected = attempt.given_up and attempt.disconnect()
+        if not has_disconnected and not attempt.hung:
             attempt.hung = True
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.given_up)
         # If the interruption came from a lease that ran out during an outage, the job was not canceled. Its handler

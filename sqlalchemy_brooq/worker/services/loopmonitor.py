@@ -85,10 +85,13 @@ class LoopMonitor(Service):
             self.wake()
 
     def _log_blocked(self) -> None:
-        stack = format_stack(self._loop_thread_id).rstrip() if self._loop.alive else "  (it has stopped)"
+        if self._loop.alive:
+            stack = format_stack(self._loop_thread_id).rstrip() or "  (unknown)"
+        else:
+            stack = "  (it has stopped)"
         # The stack is part of the message, because line breaks in arguments are escaped.
         message = (
             "the event loop has been blocked for %.1f s; claiming no async jobs until it continues."
             " Move blocking calls to asyncio.to_thread() or to a sync task. It is at:\n"
-        ) + (stack or "  (unknown)").replace("%", "%%")
+        ) + stack.replace("%", "%%")
         log.error(message, self._silence(), extra={"event": LogEvent.LOOP_BLOCKED.value})

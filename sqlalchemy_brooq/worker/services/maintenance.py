@@ -122,7 +122,8 @@ class Retention(Service):
                     logged_at = time.monotonic()
                     self._log_deleted(totals.total(), "in progress")
         if totals:
-            self._log_deleted(totals.total(), ", ".join(f"{topic}: {count}" for topic, count in sorted(totals.items())))
+            by_topic = ", ".join(f"{topic}: {count}" for topic, count in sorted(totals.items()))
+            self._log_deleted(totals.total(), by_topic)
         self._disconnect()
         return self._catch_up_delay if self._cursors else self._interval
 
@@ -227,8 +228,12 @@ class Retention(Service):
     def _log_skipped(self, row: Any, error: Any) -> None:
         """Warn about a protected job, once per constraint or trigger."""
         diag, reason = errors.driver_error(error).diag, errors.format_error(error)
-        # A trigger's message may differ from row to row, but its context does not.
-        cause = diag.constraint_name or (diag.context if errors.is_from_function(error) else reason)
+        if diag.constraint_name:
+            cause = diag.constraint_name
+        elif errors.is_from_function(error):
+            cause = diag.context  # a trigger's message may differ from row to row, but its context does not
+        else:
+            cause = reason
         if cause not in self._logged_causes:
             self._logged_causes.add(cause)
             extra = {"event": LogEvent.DELETION_SKIPPED.value, "constraint": diag.constraint_name}
@@ -340,7 +345,9 @@ def _lock_candidates(connection: Connection, states: Collection[JobState], param
 
 
 def _purge(connection: Connection, jobs: Rows) -> Rows:
-    return connection.execute(retention_sql.purge(), {"job_id": [job.id for job in jobs]}).all() if jobs else []
+    if not jobs:
+        return []
+    return connection.execute(retention_sql.purge(), {"job_id": [job.id for job in jobs]}).all()
 
 
 def _purge_descendants(

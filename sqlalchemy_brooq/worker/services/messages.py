@@ -70,7 +70,9 @@ class MessageResolver:
     def _forward(self, keys: list[MessageKey]) -> Iterator[MessageKey]:
         """Pass the messages of replayed jobs on to the copies that continue them, and yield the new keys."""
         for job_id, name in keys:
-            copy = find_latest_copy(self._connection, job_id) if job_id in self._late else None
+            if job_id not in self._late:
+                continue
+            copy = find_latest_copy(self._connection, job_id)
             if copy is not None and job_id in copy.predecessors:
                 self._connection.execute(sql.forward(), {"job_id": job_id, "message": name, "copy_id": copy.id})
                 yield copy.id, name

@@ -97,7 +97,10 @@ class ResolverBatch:
             connection.execute(sql.unflag_parents(), {"job_id": ended})
         if len(children) == self._size:
             return children[-1].waits_for, children[-1].id
-        return None if parents[-1] == UNRESOLVED else (parents[-1], UNRESOLVED)
+        # UNRESOLVED is the largest UUID, so it is the last parent of a pass, and as a job ID it follows all children.
+        if parents[-1] == UNRESOLVED:
+            return None
+        return parents[-1], UNRESOLVED
 
     def _resolve_in_savepoint(self, ids: list[UUID]) -> None:
         with self._connection.begin_nested():
@@ -195,14 +198,20 @@ class Resolver(Service):
         is_due, has_blocked, has_messages, has_hooks = self._connection.fetch_all(sql.probe(), {})[0]
         if has_messages:
             self._resolve_messages()
-        lost = self._find_lost_parents() if has_blocked and time.monotonic() >= self._repair_at else []
-        cursor = self._run_batch(None, lost) if is_due or lost else None
-        while cursor and not self._stopping.is_set():
-            self._on_success()
-            cursor = self._run_batch(cursor, lost)
+        lost: list[UUID] = []
+        if has_blocked and time.monotonic() >= self._repair_at:
+            lost = self._find_lost_parents()
+        if is_due or lost:
+            self._resolve_blocked_jobs(lost)
         if has_hooks and self._hooks.run_batch():
             return 0.0  # one batch per iteration, so that a large bulk cancel does not hold up workflows
         return self._delay
+
+    def _resolve_blocked_jobs(self, lost: list[UUID]) -> None:
+        cursor = self._run_batch(None, lost)
+        while cursor and not self._stopping.is_set():
+            self._on_success()
+            cursor = self._run_batch(cursor, lost)
 
     def _resolve_messages(self) -> None:
         cursor: MessageKey | None = None

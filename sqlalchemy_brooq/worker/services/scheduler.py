@@ -45,7 +45,7 @@ class Scheduler(Service):
         self.enabled = enabled
         self._burst = burst
         self._renew_at = 0.0
-        self._started_at = 0.0  # by the clock of the database
+        self._started_at: float | None = None  # by the clock of the database
         self._caught_up = False
 
     def is_catching_up(self) -> bool:
@@ -75,7 +75,8 @@ class Scheduler(Service):
     def _time_until_due(self) -> float:
         statement = sql.next_due(timedelta(seconds=CHECK_INTERVAL))
         for due_at, now in self._connection.fetch_all(statement, self._names):
-            self._started_at = self._started_at or now.timestamp()
+            if self._started_at is None:
+                self._started_at = now.timestamp()
             self._caught_up |= due_at.timestamp() > self._started_at
             return float(due_at.timestamp() - now.timestamp())
         self._caught_up = True

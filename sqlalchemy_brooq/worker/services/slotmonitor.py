@@ -49,7 +49,8 @@ class SlotMonitor(Service):
         if has_free_slot and self._had_free_slot:
             self._busy_since = now
         self._had_free_slot = has_free_slot
-        if not (self._has_logged or has_free_slot) and now - self._busy_since >= BUSY_TIME and self._has_waiting_jobs():
+        is_saturated = not has_free_slot and now - self._busy_since >= BUSY_TIME
+        if is_saturated and not self._has_logged and self._has_waiting_jobs():
             self._has_logged = True
             message = (
                 "all slots (%d) have been busy for a minute while ready jobs wait; --workers may be too low:"
