@@ -374,11 +374,10 @@ class Steps(Protocol):
 
     suspended: Suspended | None
     """The exception of the sleep or wait that has ended the attempt."""
-    timeouts: list[BaseException]
-    """The errors of the waits that have timed out since the last step, sleep or wait began."""
 
     def forget_unhandled(self, error: BaseException) -> None: ...  # noqa: D102
-    async def aforget_unhandled(self, error: BaseException) -> None: ...  # noqa: D102
+    async def aend_with(self, error: BaseException) -> None: ...  # noqa: D102
+    def unhandled_timeouts(self, error: BaseException) -> list[TimeoutError]: ...  # noqa: D102
     def parents(self) -> list[Parent]: ...  # noqa: D102
     async def aparents(self) -> list[Parent]: ...  # noqa: D102
     def step(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102

@@ -56,7 +56,7 @@ class StoreRules(ClientRules):
         settlements = [Settlement(claim, OUTCOMES[name]) for claim, name in self.choose_claims(client, settles)]
         ends = {
             claim.id: outcome
-            for claim, outcome, _ in settlements
+            for claim, outcome in settlements
             if self.snapshot.is_held(claim, client.name) and self.snapshot.is_unlocked(claim.id)
         }
         snapshot, ready = self.snapshot, self.ready(TOPICS)

@@ -311,4 +311,5 @@ def test_shutdown_does_not_release_a_step_that_runs_in_a_thread(
     report = queue.stop()
     finish.set()
 
+    assert report is not None
     assert (report.abandoned, job_row(engine, job_id)["state"]) == (1, "processing")

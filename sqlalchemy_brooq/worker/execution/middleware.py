@@ -21,8 +21,8 @@ _RETURNED: Final = object()
 class MiddlewareCall:
     """A context manager that runs one middleware for one attempt. ``async with`` accepts sync middleware too.
 
-    Unlike ``contextlib.contextmanager``, it lets the generator neither suppress an exception nor replace one by which
-    the worker ends the attempt.
+    Unlike with ``contextlib.contextmanager``, the generator cannot suppress an exception. It can raise a different one,
+    unless the original is an interruption or a suspension, by which the worker ends the attempt.
     """
 
     def __init__(self, middleware: Middleware, claim: Claim) -> None:
@@ -33,7 +33,10 @@ class MiddlewareCall:
 
     def __exit__(self, _type: object, error: BaseException | None, trace: TracebackType | None) -> None:
         with self._finishing(error, trace), closing(self._generator) as generator:
-            generator.send(None) if error is None else generator.throw(error)
+            if error is None:
+                generator.send(None)
+            else:
+                generator.throw(error)
 
     async def __aenter__(self) -> None:
         if inspect.isgenerator(self._generator):
@@ -47,7 +50,10 @@ class MiddlewareCall:
             return
         with self._finishing(error, trace):
             async with aclosing(self._generator) as generator:
-                await (generator.asend(None) if error is None else generator.athrow(error))
+                if error is None:
+                    await generator.asend(None)
+                else:
+                    await generator.athrow(error)
 
     def _check_yielded(self, value: object) -> None:
         if value is _RETURNED:
@@ -61,7 +67,7 @@ class MiddlewareCall:
         name = self._generator.__name__
         try:
             yield
-            # After an error, the second yield may be an attempt to recover from it.
+            # A second yield after an error may be the middleware's reaction to that error, which need not recur.
             raise mark_misuse(RuntimeError(f"middleware {name} must yield only once"), repeats=error is None)  # noqa: TRY301
         except (StopIteration, StopAsyncIteration):
             pass

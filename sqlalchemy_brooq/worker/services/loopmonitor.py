@@ -23,10 +23,12 @@ STUCK_AFTER: Final = 60.0
 
 
 class LoopMonitor(Service):
-    """Pings the handlers' event loop. While that is blocked, it is unhealthy and requeues jobs that cannot start.
+    """Pings the handlers' event loop.
+
+    While the loop is blocked, the monitor reports itself as unhealthy, and requeues the async jobs that cannot start.
 
     Args:
-        loop: The loop.
+        loop: The event loop for async handlers.
         executor: The worker's executor.
         on_unblocked: Wakes the dispatcher, which has claimed no async jobs in the meantime.
         enabled: Whether the worker has async handlers.
@@ -83,10 +85,13 @@ class LoopMonitor(Service):
             self.wake()
 
     def _log_blocked(self) -> None:
-        stack = format_stack(self._loop_thread_id).rstrip() if self._loop.alive else "  (it has stopped)"
+        if self._loop.alive:
+            stack = format_stack(self._loop_thread_id).rstrip() or "  (unknown)"
+        else:
+            stack = "  (it has stopped)"
         # The stack is part of the message, because line breaks in arguments are escaped.
         message = (
             "the event loop has been blocked for %.1f s; claiming no async jobs until it continues."
             " Move blocking calls to asyncio.to_thread() or to a sync task. It is at:\n"
-        ) + (stack or "  (unknown)").replace("%", "%%")
+        ) + stack.replace("%", "%%")
         log.error(message, self._silence(), extra={"event": LogEvent.LOOP_BLOCKED.value})

@@ -17,16 +17,16 @@ CHECK_INTERVAL: Final = 1.0
 RENEWAL_INTERVAL: Final = DECLARATION_TTL.total_seconds() / 3
 BATCH_SIZE: Final = 500
 MAX_TICKS: Final = 200
-"""The most jobs per schedule and batch, so that one that is catching up does not hold up the others."""
+"""The most jobs per schedule and batch, so that a schedule that is catching up does not hold up the others."""
 MAX_PLANNING_TIME: Final = 0.25
 """Seconds after which a batch is cut short."""
 
 
 class Scheduler(Service):
-    """Fires the stored schedules and those that the queue declares, and keeps the rows of the latter up to date.
+    """Fires due schedules, whether stored or declared in code, and keeps the rows of the declared ones up to date.
 
     Args:
-        connection: The connection to use.
+        connection: The worker's shared connection.
         declarations: The queue's declarations, by name.
         burst: Fire only the schedules that are due at the start.
         enabled: False if another process fires the schedules of this burst.
@@ -45,7 +45,7 @@ class Scheduler(Service):
         self.enabled = enabled
         self._burst = burst
         self._renew_at = 0.0
-        self._started_at = 0.0  # by the clock of the database
+        self._started_at: float | None = None  # by the clock of the database
         self._caught_up = False
 
     def is_catching_up(self) -> bool:
@@ -75,7 +75,8 @@ class Scheduler(Service):
     def _time_until_due(self) -> float:
         statement = sql.next_due(timedelta(seconds=CHECK_INTERVAL))
         for due_at, now in self._connection.fetch_all(statement, self._names):
-            self._started_at = self._started_at or now.timestamp()
+            if self._started_at is None:
+                self._started_at = now.timestamp()
             self._caught_up |= due_at.timestamp() > self._started_at
             return float(due_at.timestamp() - now.timestamp())
         self._caught_up = True
