@@ -49,7 +49,7 @@ nitpick_ignore_regex = [
     ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function)"),
     ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.SideEffects)"),
     ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
-    ("py:class", r"(sqlalchemy_brooq\.(claim|models)\.)?~?(_Hook|_R|_P(\.\w+)?)"),
+    ("py:class", r"(sqlalchemy_brooq\.(claim|models\.job)\.)?~?(_Hook|_R|_P(\.\w+)?)"),
     ("py:class", r"dataclasses\.InitVar|WSGIApplication"),
     # Projects without an inventory.
     ("py:class", r"TracerProvider|(prometheus_client\.registry\.)?CollectorRegistry"),

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy_brooq.errors import InvalidJob
-from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
+from sqlalchemy_brooq.models.validation import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
 from sqlalchemy_brooq.util import short_repr
 

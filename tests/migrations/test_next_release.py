@@ -89,9 +89,9 @@ def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     shutil.copytree(ROOT / "sqlalchemy_brooq", package)
     next_revision_directory(directory).mkdir()
     (next_revision_directory(directory) / f"{NEXT}_note.py").write_text(REVISION)
-    edit(package / "models/__init__.py", f'REVISION: Final = "{NEWEST}"', f'REVISION: Final = "{NEXT}"')
+    edit(package / "models/job.py", f'REVISION: Final = "{NEWEST}"', f'REVISION: Final = "{NEXT}"')
     meta = "    meta: Mapped[Any | None] = "
-    edit(package / "models/__init__.py", meta, f"    note: Mapped[str | None]\n{meta}")
+    edit(package / "models/job.py", meta, f"    note: Mapped[str | None]\n{meta}")
     edit(package / "db/schema.py", f'"{NEWEST}")', f'"{NEWEST}", "{NEXT}")')
     compileall.compile_dir(directory, quiet=1)
     return directory

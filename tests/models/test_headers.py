@@ -19,7 +19,7 @@ from tests.support.spans import insert
 
 @pytest.fixture(autouse=True)
 def _no_hooks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.models._enqueue_hooks", [])
+    monkeypatch.setattr("sqlalchemy_brooq.models.job._enqueue_hooks", [])
 
 
 @pytest.mark.parametrize(

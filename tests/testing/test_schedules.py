@@ -120,7 +120,7 @@ def test_ticks_use_the_defaults_of_their_task(
     engine: Engine, session: Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue = brooq.Queue(engine)
-    monkeypatch.setattr("sqlalchemy_brooq.models._enqueue_hooks", [])
+    monkeypatch.setattr("sqlalchemy_brooq.models.job._enqueue_hooks", [])
     brooq.on_enqueue(lambda job: pytest.fail("hooks are not for ticks"))
 
     @queue.task(every="1h", priority=2, delay=timedelta(minutes=5), expires="1h", concurrency_key="{region}", fifo=True)
