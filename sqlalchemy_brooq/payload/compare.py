@@ -38,6 +38,22 @@ def is_struct(cls: Any) -> bool:
     return hasattr(cls, "__struct_fields__")
 
 
+def is_model(cls: Any) -> bool:
+    """Return whether *cls* is a dataclass, a ``TypedDict``, a pydantic model or a msgspec ``Struct``."""
+    # typing.is_typeddict() does not recognize the TypedDict of typing_extensions.
+    return dataclasses.is_dataclass(cls) or hasattr(cls, "__required_keys__") or is_pydantic(cls) or is_struct(cls)
+
+
+def is_mapped(value: Any) -> bool:
+    """Return whether *value* is an ORM class or an instance of one."""
+    return hasattr(value, "__mapper__")
+
+
+def has_unstored_fields(cls: Any) -> bool:
+    """Return whether *cls* is a dataclass that has a field with ``init=False``."""
+    return dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls))
+
+
 def _is_base_model(value: Any) -> bool:
     return is_pydantic(type(value)) and not dataclasses.is_dataclass(value)
 

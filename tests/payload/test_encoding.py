@@ -17,7 +17,7 @@ from sqlalchemy import Connection, Engine, cast, literal, select
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq import Job, PayloadError, payload
+from sqlalchemy_brooq import Job, PayloadError
 from sqlalchemy_brooq.payload import MAX_DEPTH, copy_payload, encode_payload
 
 text = st.text(st.characters(exclude_categories=()))  # surrogates and NUL among them
@@ -227,7 +227,7 @@ def test_escaped_surrogate_pair_is_accepted(engine: Engine) -> None:
 
 
 def test_oversized_payload_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(payload, "MAX_SIZE", 10)
+    monkeypatch.setattr("sqlalchemy_brooq.payload.jsonb.MAX_SIZE", 10)
 
     assert copy_payload("ü" * 4) == "üüüü"
     with pytest.raises(PayloadError, match="must be at most 10 bytes, got 12"):

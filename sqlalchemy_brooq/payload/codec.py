@@ -1,0 +1,209 @@
+"""The conversion of a value to JSON and back by its annotation, for the arguments of tasks and for results."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
+from sqlalchemy_brooq.payload.adapters import PydanticAdapter, make_adapter, make_uuid_parser
+from sqlalchemy_brooq.payload.compare import (
+    JSON_SCALARS,
+    ModelField,
+    find_change,
+    is_equal,
+    is_mapped,
+    is_model,
+    is_struct,
+    walk,
+)
+from sqlalchemy_brooq.payload.forms import (
+    SCALARS,
+    changed_error,
+    convert_and_encode,
+    dump_json_form,
+    dump_scalar,
+    json_forms,
+)
+from sqlalchemy_brooq.payload.jsonb import check_keys, decode_like_jsonb, iter_leaves, too_deep_error
+from sqlalchemy_brooq.payload.payloads import copy_payload, dump_payload_model
+from sqlalchemy_brooq.util.signatures import union_classes
+
+TASK_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64", "ser_json_inf_nan": "constants"}
+
+
+class ArgumentCodec:
+    """Converts the argument *name* of a task to JSON and back, by its annotation.
+
+    Without one, which is ``Parameter.empty``, nothing would convert it back. So it must be JSON already.
+
+    Raises:
+        TypeError: The annotation is unsupported.
+    """
+
+    def __init__(self, name: str, annotation: Any) -> None:
+        if mapped := next(filter(is_mapped, union_classes(annotation)), None):
+            raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
+        self._is_annotated = annotation is not inspect.Parameter.empty
+        self.annotation = annotation = annotation if self._is_annotated else Any
+        self._what = f"argument {name!r}"
+        self._adapter = make_adapter(annotation, name, **TASK_CONFIG)
+        # Shortcuts for the most common arguments.
+        self._scalar_type = annotation if annotation in (int, str, bool, UUID) else None
+        if annotation in (str | UUID, str | UUID | None):
+            self._scalar_type = str  # pydantic would turn a string that looks like a UUID into one
+        self._parse_uuid = make_uuid_parser() if annotation is UUID else None
+
+    def load(self, value: Any) -> Any:
+        """Return the argument for a JSON value, or raise `PayloadMismatch`."""
+        if type(value) is self._scalar_type:
+            return value
+        if self._parse_uuid is not None:
+            try:
+                return self._parse_uuid(value)
+            except ValueError:
+                pass  # the adapter describes the error without quoting the value
+        return self._adapter.load(value)
+
+    def convert(self, value: Any) -> tuple[Any, Any]:
+        """Return *value* as JSON and as a value of the annotation. It may be given in either form, or in a mixture.
+
+        Raises:
+            PayloadError: It is invalid, or a worker would not restore it.
+        """
+        if type(value) is self._scalar_type:
+            return dump_scalar(value), value
+        objects = self._find_objects(value)
+        if any(map(is_mapped, objects)):
+            raise PayloadError(f"{self._what} has an ORM instance: pass its primary key and load the row in the task")
+        if not self._is_annotated:
+            self._require_json(value)
+        try:
+            try:
+                expected = self._validate(value)  # not stored, because validators run again in the worker
+            except PayloadMismatch as mismatch:
+                expected = self._validate_json_form(value, mismatch)
+                return self._normalize(self._round_trip(value), expected), expected
+            trip = self._dump(value, objects, expected)
+            if _has_built_models(value, expected):
+                return self._normalize(trip, expected), expected
+        except PayloadMismatch as error:
+            raise PayloadError(f"invalid argument {error}") from None
+        except RecursionError:
+            raise too_deep_error(self._what) from None
+        return trip.stored, expected
+
+    def _validate(self, value: Any) -> Any:
+        """Return what the annotation makes of the Python object *value*, or raise `PayloadMismatch`."""
+        if isinstance(self._adapter, PydanticAdapter):
+            return self._adapter.validate(value)
+        if is_struct(type(value)):
+            return value  # msgspec checks a Struct only when it loads one
+        return self._adapter.load(copy_payload(value))
+
+    def _require_json(self, value: Any) -> None:
+        for leaf in iter_leaves(value, self._what):
+            if not isinstance(leaf, str | int | float | None):
+                raise PayloadError(
+                    f"{self._what} would not arrive unchanged: {type(leaf).__name__} is not JSON;"
+                    " annotate the parameter with its type, or with Any to get the JSON form"
+                )
+
+    def _validate_json_form(self, value: Any, mismatch: PayloadMismatch) -> Any:
+        """Return the argument whose JSON form is *value*. If it is no JSON at all, raise the earlier *mismatch*."""
+        is_json = type(value) in JSON_SCALARS or isinstance(value, dict | list | tuple)
+        if not (is_json and isinstance(self._adapter, PydanticAdapter)):
+            raise mismatch
+        try:
+            text = convert_and_encode(value, None, self._what, dump_payload_model)
+        except PayloadError:
+            raise mismatch from None
+        check_keys(text, self._what)
+        return self._adapter.validate_json_form(value, text)
+
+    def _normalize(self, trip: _RoundTrip, expected: Any) -> Any:
+        """Return the JSON that is stored for *expected* itself, if a worker gets the same from it as from *trip*."""
+        with contextlib.suppress(Exception):  # a validator need not accept its own result
+            normal = self._dump(expected, self._find_objects(expected), self._validate(expected))
+            if _is_identical(normal.loaded, trip.loaded):
+                return normal.stored
+        return trip.stored
+
+    def _dump(self, value: Any, objects: list[Any], expected: Any) -> _RoundTrip:
+        if objects and isinstance(self._adapter, PydanticAdapter):
+            return self._dump_objects(self._adapter, value, expected)
+        trip = self._round_trip(value)
+        if objects or not is_equal(trip.loaded, expected):  # without models, equality is enough
+            self._check(trip, value, expected)
+        return trip
+
+    def _dump_objects(self, adapter: PydanticAdapter, value: Any, expected: Any) -> _RoundTrip:
+        """Convert *value* without the unset fields that make no difference to what the worker rebuilds."""
+
+        def without(omit: list[ModelField]) -> _RoundTrip:
+            try:
+                return self._check(self._round_trip(adapter.dump(value, omit, by_alias=True)), value, expected)
+            except (PayloadMismatch, PayloadError):
+                with contextlib.suppress(PayloadMismatch, PayloadError):  # a model does not read serialization aliases
+                    return self._check(self._round_trip(adapter.dump(value, omit, by_alias=False)), value, expected)
+                raise
+
+        def is_enough(omit: list[ModelField], goal: Any) -> bool:
+            with contextlib.suppress(PayloadMismatch, PayloadError):
+                return _is_identical(without(omit).loaded, goal)
+            return False
+
+        unset = adapter.find_unset(value)
+        with contextlib.suppress(PayloadMismatch, PayloadError):
+            shortest = without(unset)
+            if not unset or find_change(shortest.loaded, expected, json_forms) is None:  # the usual case
+                return shortest
+        try:
+            goal = without([]).loaded
+        except (PayloadMismatch, PayloadError):  # a default need not be valid, as in `name: str = None`
+            goal = without(unset).loaded
+        if is_enough(unset, goal):
+            return without(unset)
+        # The worker needs some of them, such as a discriminator.
+        omit: list[ModelField] = []
+        for field in unset:
+            if is_enough([*omit, field], goal):
+                omit.append(field)
+        return without(omit)
+
+    def _round_trip(self, dumped: Any) -> _RoundTrip:
+        text = convert_and_encode(dumped, None, self._what, dump_json_form)
+        stored = decode_like_jsonb(text) if "{" in text else json.loads(text)
+        return _RoundTrip(stored, self.load(stored))
+
+    def _check(self, trip: _RoundTrip, value: Any, expected: Any) -> _RoundTrip:
+        """Return *trip*, or raise `PayloadError` if it has changed the *expected* argument."""
+        change = find_change(expected, trip.loaded, json_forms)
+        # Validation itself may give another value each time, such as the generated id of a model given as a dict.
+        if change and not find_change(expected, self._validate(value), json_forms):
+            raise changed_error(self._what, change)
+        return trip
+
+    def _find_objects(self, value: Any) -> list[Any]:
+        return [leaf for leaf in iter_leaves(value, self._what) if not isinstance(leaf, SCALARS)]
+
+
+class _RoundTrip(NamedTuple):
+    stored: Any
+    loaded: Any
+    """What a worker rebuilds from `stored`."""
+
+
+def _has_built_models(value: Any, validated: Any) -> bool:
+    """Return whether validation has built a model from its JSON form, which a model's own rules may allow."""
+    if validated is value or is_equal(value, validated):
+        return False
+    return any(is_model(type(part)) for part in walk(validated))
+
+
+def _is_identical(first: Any, second: Any) -> bool:
+    """Return whether two values are equal without any conversion, which would work in only one direction."""
+    return not (find_change(first, second, json_forms) or find_change(second, first, json_forms))

@@ -1,0 +1,135 @@
+"""The results of handlers and of steps. Unlike an argument, a result that does not fit its annotation is stored."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from functools import cached_property, lru_cache
+from types import NoneType
+from typing import Any, TypeVar
+
+from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
+from sqlalchemy_brooq.payload.adapters import Loader, PydanticAdapter, make_adapter
+from sqlalchemy_brooq.payload.codec import TASK_CONFIG, ArgumentCodec
+from sqlalchemy_brooq.payload.compare import find_change, is_equal
+from sqlalchemy_brooq.payload.forms import check_lossless, convert_and_encode, dump_json_form
+from sqlalchemy_brooq.payload.jsonb import Serializer, check_keys, to_jsonb
+
+
+class ReturnType:
+    """Converts the results of a function to JSON, by its return annotation.
+
+    Args:
+        evaluate: Returns the annotation, or an exception. It is first called for a result, when more names exist.
+    """
+
+    def __init__(self, evaluate: Callable[[], Any]) -> None:
+        self._evaluate = evaluate
+
+    def dump(self, value: Any, *, is_json: bool) -> Any:
+        """Return *value* in its JSON form, or unchanged if the annotation is unusable or does not match."""
+        adapter = self._adapter
+        if adapter is None or (is_json and not adapter.has_serializers):
+            return value
+        return adapter.dump_result(value)
+
+    @cached_property
+    def _adapter(self) -> PydanticAdapter | None:
+        annotation = self._evaluate()
+        if isinstance(annotation, Exception) or annotation in (Any, object, NoneType, str, int, float, bool):
+            return None
+        try:
+            adapter = make_adapter(annotation, **TASK_CONFIG)
+        except TypeError:
+            return None
+        return adapter if isinstance(adapter, PydanticAdapter) else None  # a Struct needs no annotation
+
+
+class StepCodec:
+    """Converts the result of a step to JSON and back, by the return annotation of its function.
+
+    Args:
+        annotation: The evaluated annotation, or the exception from evaluating it.
+        encode: Returns the JSON form of a result as text.
+        decode: Parses JSON text.
+    """
+
+    def __init__(self, annotation: Any, encode: Callable[[Any], str], decode: Loader) -> None:
+        self._encode = encode
+        self._decode = decode
+        try:
+            self._codec = _find_result_codec(annotation)
+        except TypeError:  # it is not hashable
+            self._codec = _find_result_codec.__wrapped__(annotation)
+
+    def dump(self, value: Any) -> str:
+        """Return the JSON form of *value*. If only the form of a task's argument restores it, return that instead."""
+        if self._codec is None:
+            return self._encode(value)
+        with contextlib.suppress(Exception):  # a custom serializer may raise anything
+            text = self._encode(value)
+            if not _has_changed(value, self.load(text)[0]):
+                return text
+        with contextlib.suppress(Exception):  # and so may a validator
+            text = self._encode(self._codec.convert(value)[0])
+            if not _has_changed(value, self.load(text)[0]):
+                return text
+        return self._encode(value)
+
+    def load(self, text: str) -> tuple[Any, str | None]:
+        """Return the result for stored JSON *text*. If it does not fit, return the JSON form and what to change."""
+        try:
+            return (self._codec.load(self._decode(text)) if self._codec else self._decode(text)), None
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            reason = str(error) if isinstance(error, PayloadMismatch) else type(error).__name__  # no values
+            problem = f"returns its JSON form, which does not fit the return annotation of its function ({reason})"
+            return self._decode(text), f"{problem}; correct the annotation or the value"
+
+    def describe_change(self, value: Any, loaded: Any) -> str | None:
+        """Say what to change if the step returns *loaded*, and that is not the *value* of its function."""
+        if not _has_changed(value, loaded):
+            return None
+        old, new = type(value).__name__, type(loaded).__name__
+        change = f"a {new} instead of its function's {old}" if old != new else f"a {new} that has changed as JSON"
+        if self._codec is None:
+            return f"returns {change}; give the function a return annotation whose types are defined at module level"
+        return f"returns {change}; make the function's return annotation name the exact types"
+
+
+@lru_cache(maxsize=1024)
+def _find_result_codec(annotation: Any) -> ArgumentCodec | None:
+    if isinstance(annotation, Exception | TypeVar) or annotation in (Any, object):
+        return None
+    try:
+        return ArgumentCodec("result", annotation)
+    except TypeError:
+        return None
+
+
+def _has_changed(value: Any, copy: Any) -> bool:
+    if is_equal(value, copy):
+        return False
+    # Objects that define no equality are compared by their attributes.
+    return type(value) is not type(copy) or find_change(value, copy, lambda _: ()) is not None
+
+
+def encode_result(value: Any, serializer: Serializer | None, return_type: ReturnType | None = None) -> str:
+    """Return the JSON form of what a handler or a step has returned, as a string that ``jsonb`` accepts.
+
+    Raises:
+        PayloadError: The value cannot be stored, or only with the loss of a part.
+    """
+    what = "the result"
+    try:
+        plain = to_jsonb(value, None, what)
+    except (TypeError, PayloadError):
+        plain = None
+    dumped = value if return_type is None else return_type.dump(value, is_json=plain is not None)
+    if plain is not None and dumped is value and serializer is None:
+        text = plain
+    else:
+        text = convert_and_encode(dumped, serializer, what, dump_json_form)
+    if plain is None:
+        check_lossless(value, text, what)
+    check_keys(plain or text, what)
+    return text
