@@ -28,7 +28,7 @@ from sqlalchemy_brooq.errors import (
 )
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.models.topics import HasTopic, TopicLike
-from sqlalchemy_brooq.payload import ArgumentCodec, has_masked_secret
+from sqlalchemy_brooq.payload import Codec, has_masked_secret, make_argument_codec
 from sqlalchemy_brooq.runtime.handlers import check_callable, check_session_type
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
@@ -287,7 +287,7 @@ class Parameters:
         self._signature = inspect.Signature(parameters)
         kwargs = parameters.pop() if parameters and parameters[-1].kind is Parameter.VAR_KEYWORD else None
         self._kwargs = kwargs.name if kwargs else ""
-        self._kwargs_codec: ArgumentCodec | None = None
+        self._kwargs_codec: Codec | None = None
         self._codecs = {each.name: _make_codec(each.name, _evaluate(each, function)) for each in parameters}
         self.defaults = {each.name: each.default for each in parameters if each.default is not each.empty}
         self.required = self._codecs.keys() - self.defaults
@@ -389,10 +389,10 @@ class Parameters:
     def _call_error(self, problem: str) -> TypeError:
         return mark_misuse(TypeError(f"{qualified_name(self._function)}.job(): {problem}"))
 
-    def _find_codec(self, name: str) -> ArgumentCodec | None:
+    def _find_codec(self, name: str) -> Codec | None:
         return None if name in self._injected else self._codecs.get(name, self._kwargs_codec)
 
-    def _codec(self, name: str) -> ArgumentCodec:
+    def _codec(self, name: str) -> Codec:
         if codec := self._find_codec(name):
             return codec
         # A key that cannot be the name of a parameter is data, and may be a secret.
@@ -442,13 +442,13 @@ def _evaluate(parameter: Parameter, function: Callable[..., Any]) -> Any:
     return Parameter.empty if parameter.annotation is Parameter.empty else hint
 
 
-def _make_codec(name: str, hint: Any) -> ArgumentCodec:
+def _make_codec(name: str, hint: Any) -> Codec:
     if hint is Claim:
         raise TypeError(f"parameter {name!r} is a Claim: call brooq.current_claim() in the task, or use @queue.handler")
     if is_subclass(hint, Session, AsyncSession):
         raise TypeError(f"parameter {name!r} is a session: put it first and set transactional=True")
     try:
-        return ArgumentCodec(name, hint)
+        return make_argument_codec(name, hint)
     except TypeError as error:
         raise TypeError(f"parameter {name!r}: {error}") from error.__cause__
 

@@ -32,25 +32,32 @@ from sqlalchemy_brooq.payload.jsonb import check_keys, decode_like_jsonb, iter_l
 from sqlalchemy_brooq.payload.payloads import copy_payload, dump_payload_model
 from sqlalchemy_brooq.util.signatures import union_classes
 
-TASK_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64", "ser_json_inf_nan": "constants"}
+_PYDANTIC_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64", "ser_json_inf_nan": "constants"}
 
 
-class ArgumentCodec:
-    """Converts the argument *name* of a task to JSON and back, by its annotation.
+def make_argument_codec(name: str, annotation: Any) -> Codec:
+    """Return the codec for a value that a worker must rebuild, or raise `TypeError` for an unsupported annotation."""
+    if mapped := next(filter(is_mapped, union_classes(annotation)), None):
+        raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
+    return Codec(name, annotation)
 
-    Without one, which is ``Parameter.empty``, nothing would convert it back. So it must be JSON already.
+
+class Codec:
+    """Converts an argument or a result to JSON and back, by its annotation.
+
+    Args:
+        name: The name of the value in error messages.
+        annotation: ``Parameter.empty`` if there is none. Nothing would then convert the value back, so it must be JSON.
 
     Raises:
         TypeError: The annotation is unsupported.
     """
 
     def __init__(self, name: str, annotation: Any) -> None:
-        if mapped := next(filter(is_mapped, union_classes(annotation)), None):
-            raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
         self._is_annotated = annotation is not inspect.Parameter.empty
         self.annotation = annotation = annotation if self._is_annotated else Any
         self._what = f"argument {name!r}"
-        self._adapter = make_adapter(annotation, name, **TASK_CONFIG)
+        self._adapter = make_adapter(annotation, name, **_PYDANTIC_CONFIG)
         # Shortcuts for the most common arguments.
         self._scalar_type = annotation if annotation in (int, str, bool, UUID) else None
         if annotation in (str | UUID, str | UUID | None):
@@ -95,6 +102,19 @@ class ArgumentCodec:
         except RecursionError:
             raise too_deep_error(self._what) from None
         return trip.stored, expected
+
+    def dump_result(self, value: Any, *, is_json: bool) -> Any:
+        """Return the JSON form of *value*, or *value* itself if it does not match. Unlike `convert`, it rejects none.
+
+        Args:
+            value: A result, which need not be rebuilt from its JSON.
+            is_json: Whether *value* is JSON already.
+        """
+        if not isinstance(self._adapter, PydanticAdapter):
+            return value  # a Struct needs no annotation
+        if is_json and not self._adapter.has_serializers:
+            return value
+        return self._adapter.dump_result(value)
 
     def _validate(self, value: Any) -> Any:
         """Return what the annotation makes of the Python object *value*, or raise `PayloadMismatch`."""

@@ -9,8 +9,8 @@ from types import NoneType
 from typing import Any, TypeVar
 
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
-from sqlalchemy_brooq.payload.adapters import Loader, PydanticAdapter, make_adapter
-from sqlalchemy_brooq.payload.codec import TASK_CONFIG, ArgumentCodec
+from sqlalchemy_brooq.payload.adapters import Loader
+from sqlalchemy_brooq.payload.codec import Codec, make_argument_codec
 from sqlalchemy_brooq.payload.compare import find_change, is_equal
 from sqlalchemy_brooq.payload.forms import check_lossless, convert_and_encode, dump_json_form
 from sqlalchemy_brooq.payload.jsonb import Serializer, check_keys, to_jsonb
@@ -28,21 +28,17 @@ class ReturnType:
 
     def dump(self, value: Any, *, is_json: bool) -> Any:
         """Return *value* in its JSON form, or unchanged if the annotation is unusable or does not match."""
-        adapter = self._adapter
-        if adapter is None or (is_json and not adapter.has_serializers):
-            return value
-        return adapter.dump_result(value)
+        return value if self._codec is None else self._codec.dump_result(value, is_json=is_json)
 
     @cached_property
-    def _adapter(self) -> PydanticAdapter | None:
+    def _codec(self) -> Codec | None:
         annotation = self._evaluate()
         if isinstance(annotation, Exception) or annotation in (Any, object, NoneType, str, int, float, bool):
             return None
         try:
-            adapter = make_adapter(annotation, **TASK_CONFIG)
+            return Codec("result", annotation)
         except TypeError:
             return None
-        return adapter if isinstance(adapter, PydanticAdapter) else None  # a Struct needs no annotation
 
 
 class StepCodec:
@@ -58,9 +54,9 @@ class StepCodec:
         self._encode = encode
         self._decode = decode
         try:
-            self._codec = _find_result_codec(annotation)
+            self._codec = _find_step_codec(annotation)
         except TypeError:  # it is not hashable
-            self._codec = _find_result_codec.__wrapped__(annotation)
+            self._codec = _find_step_codec.__wrapped__(annotation)
 
     def dump(self, value: Any) -> str:
         """Return the JSON form of *value*. If only the form of a task's argument restores it, return that instead."""
@@ -97,11 +93,11 @@ class StepCodec:
 
 
 @lru_cache(maxsize=1024)
-def _find_result_codec(annotation: Any) -> ArgumentCodec | None:
+def _find_step_codec(annotation: Any) -> Codec | None:
     if isinstance(annotation, Exception | TypeVar) or annotation in (Any, object):
         return None
     try:
-        return ArgumentCodec("result", annotation)
+        return make_argument_codec("result", annotation)
     except TypeError:
         return None
 

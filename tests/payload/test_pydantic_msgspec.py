@@ -18,7 +18,7 @@ import pytest
 from sqlalchemy import URL
 
 from sqlalchemy_brooq import Job, PayloadError, PayloadMismatch
-from sqlalchemy_brooq.payload import ArgumentCodec, copy_payload, make_loader
+from sqlalchemy_brooq.payload import copy_payload, make_argument_codec, make_loader
 
 T = TypeVar("T")
 SECRET = "s3cr3t"  # noqa: S105
@@ -281,7 +281,7 @@ def test_sqlmodel_table_is_rejected() -> None:
     with pytest.raises(PayloadError, match="Hero is a table model"):
         Job("t", {"hero": Hero()})
     with pytest.raises(TypeError, match="Hero is an ORM class"):
-        ArgumentCodec("hero", Hero | None)
+        make_argument_codec("hero", Hero | None)
 
 
 @pytest.mark.slow
