@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -162,37 +164,27 @@ class Codec:
 
     def _dump_objects(self, adapter: PydanticAdapter, value: Any, expected: Any) -> _RoundTrip:
         """Convert *value* without the unset fields that make no difference to what the worker rebuilds."""
-
-        def without(omit: list[ModelField]) -> _RoundTrip:
-            try:
-                return self._check(self._round_trip(adapter.dump(value, omit, by_alias=True)), value, expected)
-            except (PayloadMismatch, PayloadError):
-                with contextlib.suppress(PayloadMismatch, PayloadError):  # a model does not read serialization aliases
-                    return self._check(self._round_trip(adapter.dump(value, omit, by_alias=False)), value, expected)
-                raise
-
-        def is_enough(omit: list[ModelField], goal: Any) -> bool:
-            with contextlib.suppress(PayloadMismatch, PayloadError):
-                return _is_identical(without(omit).loaded, goal)
-            return False
-
+        dump_without = partial(self._dump_without, adapter, value, expected)
         unset = adapter.find_unset(value)
         with contextlib.suppress(PayloadMismatch, PayloadError):
-            shortest = without(unset)
+            shortest = dump_without(unset)
             if not unset or find_change(shortest.loaded, expected, json_forms) is None:  # the usual case
                 return shortest
+        return dump_without(_find_omittable(unset, dump_without))
+
+    def _dump_without(self, adapter: PydanticAdapter, value: Any, expected: Any, omit: list[ModelField]) -> _RoundTrip:
+        """Convert *value* without the fields *omit*, by their aliases or else by their names, and check the result."""
+
+        def dump(*, by_alias: bool) -> _RoundTrip:
+            trip = self._round_trip(adapter.dump(value, omit, by_alias=by_alias))
+            return self._check(trip, value, expected)
+
         try:
-            goal = without([]).loaded
-        except (PayloadMismatch, PayloadError):  # a default need not be valid, as in `name: str = None`
-            goal = without(unset).loaded
-        if is_enough(unset, goal):
-            return without(unset)
-        # The worker needs some of them, such as a discriminator.
-        omit: list[ModelField] = []
-        for field in unset:
-            if is_enough([*omit, field], goal):
-                omit.append(field)
-        return without(omit)
+            return dump(by_alias=True)
+        except (PayloadMismatch, PayloadError):
+            with contextlib.suppress(PayloadMismatch, PayloadError):  # a model does not read serialization aliases
+                return dump(by_alias=False)
+            raise
 
     def _round_trip(self, dumped: Any) -> _RoundTrip:
         text = convert_and_encode(dumped, None, self._what, dump_json_form)
@@ -215,6 +207,35 @@ class _RoundTrip(NamedTuple):
     stored: Any
     loaded: Any
     """What a worker rebuilds from `stored`."""
+
+
+def _find_omittable(
+    unset: list[ModelField], dump_without: Callable[[list[ModelField]], _RoundTrip]
+) -> list[ModelField]:
+    """Return the *unset* fields that can be left out of the JSON without changing what a worker rebuilds.
+
+    A worker may need an unset field, such as the discriminator of a union. Only pydantic knows which, so the fields are
+    tried one at a time. Each try converts the value to JSON and back, and sends no SQL.
+    """
+    try:
+        reference = dump_without([]).loaded
+    except (PayloadMismatch, PayloadError):  # a default need not be valid, as in `name: str = None`
+        reference = dump_without(unset).loaded
+
+    def can_omit(fields: list[ModelField]) -> bool:
+        try:
+            return _is_identical(dump_without(fields).loaded, reference)
+        except (PayloadMismatch, PayloadError):
+            return False
+
+    if can_omit(unset):
+        return unset
+    omittable: list[ModelField] = []
+    for field in unset:
+        candidate = [*omittable, field]
+        if can_omit(candidate):
+            omittable = candidate
+    return omittable
 
 
 def _has_built_models(value: Any, validated: Any) -> bool:
