@@ -15,6 +15,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, fields, replace
 from datetime import timedelta
+from itertools import takewhile
 from pathlib import Path
 from typing import (
     TYPE_CHECKING,
@@ -345,7 +346,8 @@ class Config(_Settings):
         ConfigError: Some settings are invalid. All problems are listed.
     """
 
-    _derived: frozenset[str] = field(default=frozenset(), compare=False)  # must be the first field: see _load
+    # The names of the settings whose value was derived. `_drop_copied_defaults` needs this to be the first field.
+    _derived: frozenset[str] = field(default=frozenset(), compare=False)
 
     workers: _Int = Setting(INTEGER, 2, _at_least(1), help="How many handlers run at the same time in this process.")
     prefetch: _Prefetch = Setting(
@@ -459,12 +461,8 @@ class Config(_Settings):
         return None if self.listen_address == "off" else host_and_port(self.listen_address)
 
     def _load(self, given: dict[str, Any]) -> dict[str, Any]:
-        if "_derived" in given:
-            # dataclasses.replace() passes the changes first, then the other fields in order. Derived values that
-            # follow `_derived` were therefore only copied, and must be recomputed.
-            names = list(given)
-            for name in given.pop("_derived").intersection(names[names.index("_derived") :]):
-                del given[name]
+        if "_derived" in given:  # only dataclasses.replace() passes it
+            given = _drop_copied_defaults(given)
         values = _validate(_declared(self), given)
         derived = []
         for name, setting in SETTINGS.items():
@@ -479,6 +477,18 @@ class Config(_Settings):
 
 
 SETTINGS: Final = _declared(Config)
+
+
+def _drop_copied_defaults(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the keywords from ``dataclasses.replace`` without the derived defaults that it copied from the old object.
+
+    Those defaults must be computed again, but a value from the caller must stay, even if it is the same object. Only
+    the order tells them apart: ``replace`` passes the caller's keywords first, and then copies the other fields,
+    beginning with ``_derived``.
+    """
+    from_caller = set(takewhile(lambda name: name != "_derived", given))
+    copied_defaults = given["_derived"] - from_caller
+    return {name: value for name, value in given.items() if name != "_derived" and name not in copied_defaults}
 
 
 @_settings_class
