@@ -439,7 +439,7 @@ def mark_transaction(connection: Connection) -> bool:
     if IS_SIMULATED in connection.info:
         return False
     end_with_client(connection)
-    if not connection.info[CHECKS_CLIENT]:  # otherwise that setting is the mark, which saves a round trip
+    if not connection.info[CHECKS_CLIENT]:  # otherwise `end_with_client` has set the mark, `MARK_INTERVAL`
         with _driver_cursor(connection) as cursor:
             cursor.execute(f"SET LOCAL {MARK_VARIABLE} = on")
     return True

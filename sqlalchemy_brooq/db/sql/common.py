@@ -45,12 +45,17 @@ from sqlalchemy_brooq.states import (
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
 CLIENT_CHECK_INTERVAL: Final = 251
-"""Milliseconds between a server's checks, during a statement, that its client is still connected.
+"""Milliseconds between a server's checks, during a statement, that its client is still connected."""
+MARK_INTERVAL: Final = f"{CLIENT_CHECK_INTERVAL}ms"
+"""The value of ``client_connection_check_interval`` that marks an attempt's transaction; see `has_mark`.
 
-The value is unusual, because it also serves as the mark of a transaction; see `has_mark`.
+That transaction sets the interval anyway, and loses the setting when it ends. A separate mark would cost a round trip:
+``SET LOCAL`` takes one variable, not every driver can send two statements at once, and after a query with
+``set_config()`` a handler could not begin with ``SET TRANSACTION``. The interval is not a round number, so that a
+server's own setting is not mistaken for the mark.
 """
 MARK_VARIABLE: Final = "brooq.marked"
-"""The mark of a transaction on a server that cannot make these checks."""
+"""The variable that marks an attempt's transaction instead, on a server that cannot check its clients."""
 
 
 class PackedArray(TypeDecorator[Sequence[Any]]):
@@ -447,4 +452,4 @@ def has_mark() -> ColumnElement[bool]:
         setting = func.current_setting(literal_column(f"'{name}'"), true())
         return setting.is_not_distinct_from(literal_column(f"'{value}'"))
 
-    return or_(is_set("client_connection_check_interval", f"{CLIENT_CHECK_INTERVAL}ms"), is_set(MARK_VARIABLE, "on"))
+    return or_(is_set("client_connection_check_interval", MARK_INTERVAL), is_set(MARK_VARIABLE, "on"))
