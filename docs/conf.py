@@ -46,7 +46,7 @@ maximum_signature_line_length = 80
 nitpicky = True
 nitpick_ignore_regex = [
     # Internal types that appear in signatures.
-    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|handlers\.\w+|queue\.Function)"),
+    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|runtime\.handlers\.\w+|queue\.Function)"),
     ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.SideEffects)"),
     ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
     ("py:class", r"(sqlalchemy_brooq\.(claim|models\.job)\.)?~?(_Hook|_R|_P(\.\w+)?)"),
