@@ -122,7 +122,6 @@ class _FakeSteps:
     """Implements `Steps` without storing anything. Methods that are not defined here are rejected."""
 
     suspended: Any = None
-    timeouts: Any = ()
 
     def __init__(self, parents: Sequence[Parent]) -> None:
         self._parents = parents
