@@ -368,7 +368,7 @@ class JobStore:
     def execute_ordered(self, statement: Executable, /, **parameters: Any) -> Rows:
         """Like `execute`, but make PostgreSQL use the index that has the statement's order.
 
-        An index that is full of dead entries looks empty in the statistics, so it might read all of that one instead.
+        An index that is full of dead entries looks empty in the statistics, so PostgreSQL might prefer to read it.
         """
         with self._connection.transaction(timeout=self._timeout) as connection:
             connection.execute(configure_transaction())
@@ -399,7 +399,7 @@ class JobStore:
         sent_at = self._connection.sent_at
         unwritten = [n - 1 for n in rows[0].missing] if settlements else []
         wakes_resolver = bool(settlements) and rows[0].awaited
-        # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only these two are set.
+        # If SETTLE_AND_CLAIM claims nothing, it returns one row in which only "missing" and "awaited" are set.
         if request is None or (settlements and rows[0][0] is None):
             rows = ()
         return DispatchResult(unwritten, *self._load_claims(rows), sent_at, wakes_resolver)

@@ -252,7 +252,7 @@ def test_open_transaction_delays_only_the_jobs_that_it_has_changed(engine: Engin
 def test_keyed_job_starts_when_a_cancel_is_rolled_back(
     engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.RECLAIM_INTERVAL", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 3_600)
     [job_id] = add_jobs(engine, brooq.Job("t", {}, concurrency_key="a"))
     with engine.connect() as connection:
         brooq.cancel(connection, job_id)

@@ -52,7 +52,7 @@ def start(engine: Engine, make_queue: MakeQueue) -> Start:
 @pytest.fixture
 def no_reclaims(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keeps the periodic claim from starting a job that the worker has overlooked."""
-    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.RECLAIM_INTERVAL", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 3_600)
 
 
 def job(key: str | None, priority: int = 0, **snooze: str) -> brooq.Job:

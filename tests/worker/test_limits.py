@@ -400,7 +400,7 @@ def test_held_back_topics_are_claimed_only_after_a_change(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, topics: int, keys: int, change: str
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.RECLAIM_INTERVAL", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 3_600)
     queue = make_queue(engine, poll_interval="1h")
     for number in range(topics):
         hold_back(engine, f"t{number}", keys)
@@ -424,7 +424,7 @@ def test_held_back_topics_are_claimed_only_after_a_change(
 def test_unlocked_job_of_topic_without_keys_needs_no_change(
     engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.RECLAIM_INTERVAL", 3_600)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 3_600)
     add_jobs(engine, brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text("SELECT FROM job FOR UPDATE"))
@@ -448,7 +448,7 @@ def test_failing_check_does_not_stop_other_topics(engine: Engine, start: Start) 
 
 
 def test_key_is_freed_by_deleting_its_first_job(engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.RECLAIM_INTERVAL", 0.5)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 0.5)
     hold_back(engine, "t", 1)
     start({"fifo": True})
     run_plain_jobs(engine)

@@ -58,7 +58,7 @@ class KeyRotation:
         self._selected_at = 0.0  # on the database's clock
         self._next_free_at: float | None = None  # when the next blocked key is free, on the same clock
         self._clock_offset = 0.0  # converts such a time to a monotonic one
-        self._unvisited: dict[int, int] = {}  # by priority, the length of the range not searched since the last change
+        self._unvisited: dict[int, int] = {}  # by priority, how many hashes remain to be visited since a change
 
     def mark_changed(self) -> None:
         """Look at every key again."""
@@ -130,7 +130,7 @@ class KeyRotation:
         return {
             **arrays,
             "max_keys": self.max_keys,
-            "max_groups": want + len(ranges),  # each may end without a job
+            "max_groups": want + len(ranges),  # each range may add one group without a job
             "key_burst": min(int(self.bucket.burst), want) if self.bucket else None,
             "key_interval": self.bucket.interval if self.bucket else None,
         }
@@ -145,7 +145,7 @@ class KeyRotation:
         slots: int = group.key_slots
         if self.bucket is None:
             return slots
-        # The statement has checked the first token, which rounding could hide here.
+        # Allow at least one job: the statement has found a token, which rounding could lose here.
         return min(slots, max(1, self.bucket.tokens(_spent_until(group, self.bucket), self._selected_at)))
 
     def _rank(self, groups: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:

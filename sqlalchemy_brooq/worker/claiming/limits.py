@@ -35,8 +35,8 @@ CHECK_INTERVAL: Final = 0.5
 CHECK_SHARE: Final = 0.2
 """The share of the time that these checks may take."""
 MAX_CHECK_DELAY: Final = 2.0
-RECLAIM_INTERVAL: Final = 5.0
-"""Seconds between claims for a topic that seems unchanged, one at a time. A check does not see a deleted job."""
+FALLBACK_INTERVAL: Final = 5.0
+"""Seconds between fallback claims, each for one unchanged topic, because a check does not see a deleted job."""
 
 LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
@@ -69,10 +69,11 @@ class LimitedTopics:
         self._declared = {topic.name: topic.options for topic in declared}
         self._overrides: Overrides = {}
         self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
-        self._statuses: dict[str, object] = {}  # of the topics that have ready jobs; None until the next check
+        # The latest status of each topic that has ready jobs, or None if the topic needs a check.
+        self._statuses: dict[str, object] = {}
         self._notified_until: dict[str, float] = {}
         self._checks = TimeBudget(CHECK_SHARE, MAX_CHECK_DELAY)
-        self._checked_at = self._check_at = self._reclaim_at = 0.0
+        self._checked_at = self._check_at = self._fallback_at = 0.0
 
     def __contains__(self, name: str) -> bool:
         return name in self._topics
@@ -88,7 +89,7 @@ class LimitedTopics:
         with self._lock:
             return bool(self._statuses) or any(is_due(topic.due_at, now) for topic in self._topics.values())
 
-    def follow(self, overrides: Overrides) -> list[str]:
+    def apply_overrides(self, overrides: Overrides) -> list[str]:
         """Apply the current *overrides*, and return the topics for which they have changed."""
         previous, self._overrides = self._overrides, overrides
         if overrides == previous:
@@ -140,14 +141,14 @@ class LimitedTopics:
             self._checks.spend(now - started_at, now)
         with self._lock:
             for topic in topics:
-                self._compare(topic, statuses.get(topic.name))
-            if started_at >= self._reclaim_at:
-                self._reclaim_at = started_at + RECLAIM_INTERVAL
+                self._claim_if_changed(topic, statuses.get(topic.name))
+            if started_at >= self._fallback_at:
+                self._fallback_at = started_at + FALLBACK_INTERVAL
                 ready = [topic for topic in self._topics.values() if topic.name in statuses]
                 if waiting := [topic for topic in ready if topic.due_at is None]:
                     waiting[0].request_claim()
 
-    def release(self, names: Iterable[str]) -> None:
+    def note_jobs_ended(self, names: Iterable[str]) -> None:
         """Note that jobs of these topics no longer count against their limits."""
         if self._topics:
             with self._lock:
@@ -168,10 +169,11 @@ class LimitedTopics:
         if again:
             topic.mark_changed()
 
-    def _compare(self, topic: LimitedTopic, status: Any) -> None:
+    def _claim_if_changed(self, topic: LimitedTopic, status: Any) -> None:
         if status is None:
             self._statuses.pop(topic.name, None)
-        elif topic.keys is None or status != self._statuses.get(topic.name):  # only keys hide ready jobs
+        # Without limits per key, every ready job is worth a claim.
+        elif topic.keys is None or status != self._statuses.get(topic.name):
             self._statuses[topic.name] = status
             limit = topic.options.global_concurrency
             if limit is None or status.running < limit:

@@ -134,7 +134,7 @@ class ClaimPlanner:
             if topic is not None and is_due(topic.due_at, now):
                 self._prefetch.end_streak()  # the topic needs a free slot, so it waits for every prefetched job
             if topic is not None and is_due(limited_at, now):
-                # If other jobs were claimed while it waits for a slot, none might ever be free.
+                # Claim nothing else while the limited topic waits, or it might never get a slot.
                 request = self._request_limited(topic, capacity)
             elif plan.state is _State.READY:
                 request = self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
@@ -192,7 +192,7 @@ class ClaimPlanner:
                 self._limited.notify(served, now + FOLLOW_UP_DELAY)
 
     def search_now(self) -> None:
-        """Make the next search due immediately, even during a cooldown."""
+        """Make the next poll due now, even during a cooldown. A full worker still waits for room."""
         with self._condition:
             self._searches.search_now()
             self._limited.notify(self._topics, time.monotonic())
@@ -267,8 +267,8 @@ class ClaimPlanner:
         return {*result.paused, *newly_limited}
 
     def _apply_overrides(self, result: SearchResult) -> list[str]:
-        """Move the topics whose override has changed out of the round robin or back, and return the former."""
-        changed = self._limited.follow(result.overrides)
+        """Apply the changed overrides to the round robin. Return the changed topics that now have limits."""
+        changed = self._limited.apply_overrides(result.overrides)
         for topic in changed:
             if topic in self._limited:
                 self._round_robin.remove(topic)
@@ -279,13 +279,13 @@ class ClaimPlanner:
     def _record_search(self, search: Search, result: SearchResult, now: float) -> None:
         self._searches.finish(search, result, now)
         self._last_claim_was_empty = False
-        if not self._round_robin.backlogs():  # new jobs may be the slow ones that another worker has returned
-            self._prefetch.end_streak()
+        if not self._round_robin.backlogs():
+            self._prefetch.end_streak()  # the new jobs may be slow ones that another worker has returned
         is_full_search = search.since is None
         limited = {backlog.topic for backlog in result.backlogs if backlog.topic in self._limited}
         backlogs = {backlog: cursor for backlog, cursor in result.backlogs.items() if backlog.topic not in limited}
         self._limited.update(limited, complete=is_full_search)
         self._round_robin.update(backlogs, complete=is_full_search)
-        # A job that is held back by a limit or a pause is no sign that other workers are quicker.
+        # Count no miss for a limited or paused topic, because no other worker has taken its job.
         if search.notified and limited.union(result.paused).isdisjoint(search.notified):
             self._searches.count_miss(now)

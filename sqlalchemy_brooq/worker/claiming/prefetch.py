@@ -21,8 +21,9 @@ MAX_WAIT: Final = 1.0
 STREAK_PER_JOB: Final = 8
 """How many jobs of a streak earn one prefetched job."""
 MAX_JOBS: Final = 64
+"""The most jobs that are prefetched automatically."""
 MAX_JOB_SIZE: Final = 2**16
-"""The most jobs that are prefetched automatically, and the most characters of JSON in each: 4 MB in total."""
+"""The most characters of JSON in such a job, so that all of them have at most 4 MB."""
 MAX_SAMPLES: Final = 20
 """The number of runs after which a topic's average becomes a moving one."""
 MIN_RUN_TIME: Final = 1e-6
@@ -76,7 +77,7 @@ class AutoPrefetch(Prefetch):
     """
 
     max_wait = MAX_WAIT
-    equal_shares = True  # otherwise the slowest topic could get all that the average allows
+    equal_shares = True  # the number of jobs assumes the mean run time, so the slowest topic must not get them all
 
     def __init__(self, slots: int, with_max_requeues: Collection[str] = ()) -> None:
         super().__init__()

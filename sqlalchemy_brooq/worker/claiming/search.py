@@ -57,7 +57,7 @@ class SearchSchedule:
         self._poll_at = 0.0
         self._finished_at = 0.0  # of the latest search
 
-        self._notified_at: float | None = None  # unless a search has followed
+        self._notified_at: float | None = None  # of the first notification since the latest search
         self._notified_topics: set[str] = set()
         self._follow_up_at: float | None = None
         self._misses = 0
@@ -123,7 +123,7 @@ class SearchSchedule:
             self._full_searches.spend(now - search.started_at, now)
 
     def count_miss(self, now: float) -> None:
-        """Count a notification as one whose job another worker gets, until `reset_misses` says otherwise.
+        """Count a notification that has not brought a job yet. Above `MAX_MISSES`, start a cooldown.
 
         The jitter spreads the searches of a large fleet, so that one of its workers is always about to search.
         """

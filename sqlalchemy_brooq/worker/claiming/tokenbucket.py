@@ -10,7 +10,7 @@ from sqlalchemy_brooq.db.connection import Rows
 DEFAULT_BURST_TIME: Final = 0.1
 """The default ``rate_burst``, in seconds' worth of claims."""
 MAX_CHARGE_LAG: Final = 0.01
-"""A claim is charged to the rate limit as of its lock, but at most this many seconds before it took place."""
+"""The most seconds by which the tokens of a claim are backdated, to the time at which it locked its topic."""
 
 
 def charge_time(claimed: Rows, checked_at: float) -> float:

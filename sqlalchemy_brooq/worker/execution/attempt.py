@@ -371,7 +371,7 @@ class AttemptTracker:
             for attempt in attempts:
                 attempt.stage = Stage.FINISHED
                 self._attempts.pop(attempt, None)
-        self._limited.release(attempt.handler.topic for attempt in attempts)
+        self._limited.note_jobs_ended(attempt.handler.topic for attempt in attempts)
 
     def wake_resolver(self) -> None:
         """Have the resolver look for work, such as blocked jobs whose parents have ended."""

@@ -278,7 +278,10 @@ class OrphanRecovery:
 
 
 def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
-    """Return whether a claim in the same statement would count these jobs against a limit, or miss a hold or return."""
+    """Return whether the outcomes need a statement of their own before the claim.
+
+    A claim in the same statement would still count their jobs against a limit, and would miss holds and returned jobs.
+    """
     needs_lock = request.limited is not None and request.limited.needs_lock
     return needs_lock or any(outcome.hold or outcome.returned for outcome in map(outcome_of, batch))
 
