@@ -94,6 +94,18 @@ BLOCKED: Final = "blocked"
 """What listings and metrics show instead of ``pending`` for a job that waits for its parents."""
 
 
+class OutcomeLabel(StrEnum):
+    """The values of the ``outcome`` label of `brooq_settle_total`."""
+
+    DONE = "done"
+    FAILED = "failed"
+    DEAD = "dead"
+    CANCELED = "canceled"
+    PRESERVED = "preserved"
+    REQUEUED = "requeued"
+    LOST = "lost"
+
+
 class Enqueued(NamedTuple):
     """The result of enqueuing a job."""
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome, OutcomeLabel
+from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import (
     CHANNEL,
     CLAIMABLE,
@@ -19,6 +19,7 @@ from sqlalchemy_brooq.states import (
     TRANSITIONS,
     Event,
     JobState,
+    OutcomeLabel,
 )
 
 

@@ -4,22 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from enum import StrEnum
 from typing import Final, Literal
 
-from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, TRANSITIONS, Event, JobState, Progress
-
-
-class OutcomeLabel(StrEnum):
-    """The values of the ``outcome`` label of `brooq_settle_total`."""
-
-    DONE = "done"
-    FAILED = "failed"
-    DEAD = "dead"
-    CANCELED = "canceled"
-    PRESERVED = "preserved"
-    REQUEUED = "requeued"
-    LOST = "lost"
+from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, TRANSITIONS, Event, JobState, OutcomeLabel, Progress
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,8 +19,7 @@ from enum import Enum
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from sqlalchemy_brooq.models.outcomes import OutcomeLabel
-from sqlalchemy_brooq.states import TERMINAL, UNFINISHED
+from sqlalchemy_brooq.states import TERMINAL, UNFINISHED, OutcomeLabel
 from sqlalchemy_brooq.util.forks import fork_safe_lock
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.models import Job
-from sqlalchemy_brooq.models.outcomes import Outcome, OutcomeLabel
-from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.models.outcomes import Outcome
+from sqlalchemy_brooq.states import Event, OutcomeLabel
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 
 log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.tracing"))

@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.models import Job
-from sqlalchemy_brooq.models.outcomes import OutcomeLabel
+from sqlalchemy_brooq.states import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from tests.support.commands import RunningWorker, http_get, render_url

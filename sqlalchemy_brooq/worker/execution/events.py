@@ -13,8 +13,8 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout
-from sqlalchemy_brooq.models.outcomes import Outcome, OutcomeLabel
-from sqlalchemy_brooq.states import Event, JobState
+from sqlalchemy_brooq.models.outcomes import Outcome
+from sqlalchemy_brooq.states import Event, JobState, OutcomeLabel
 from sqlalchemy_brooq.telemetry.logs import job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
