@@ -225,6 +225,19 @@ def test_jobs_of_paused_topic_do_not_slow_down_the_worker(monkeypatch: pytest.Mo
     assert simulation.latencies
 
 
+def test_occasional_misses_do_not_delay_a_notification(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    for _ in range(6):
+        simulation.run(0.5)
+        simulation.planners[0].notify(["t"])  # another worker gets the job
+    simulation.run(0.05)
+
+    simulation.commit()
+    simulation.run(0.002)
+
+    assert simulation.latencies
+
+
 def test_worker_that_found_nothing_searches_once_more(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
     simulation.planners[0].notify(["t"])
@@ -289,9 +302,11 @@ def test_busy_worker_refills_its_prefetched_jobs_in_batches(
     assert (request and request.want) == want
 
 
-def test_locked_urgent_job_does_not_starve_the_others_on_a_slow_server() -> None:
-    locked, other = Backlog(1, "t"), Backlog(0, "u")
-    result = SearchResult(dict.fromkeys((locked, other), position(0)), (), START, 0.0, {})
+@pytest.mark.parametrize("urgent_jobs", [0, 1])
+def test_urgent_backlog_does_not_starve_the_others_while_slots_are_free(urgent_jobs: int) -> None:
+    """Every search finds the urgent backlog again: its job is locked, or a new one has arrived."""
+    urgent, other = Backlog(1, "t"), Backlog(0, "u")
+    result = SearchResult(dict.fromkeys((urgent, other), position(0)), (), START, 0.0, {})
     store: Any = SimpleNamespace(search=lambda *_: result)
     prefetch: Any = SimpleNamespace(plan=lambda backlogs, *_: (backlogs[:1], 0), end_streak=lambda: None)
     planner, asked = ClaimPlanner(["t", "u"], LimitedTopics(), prefetch, 1.0), []
@@ -301,10 +316,10 @@ def test_locked_urgent_job_does_not_starve_the_others_on_a_slow_server() -> None
         planner.search(store, FREE, now)
         request = planner.take(FREE, now)
         assert request is not None
-        planner.done(request, [], now, now + 0.5)
+        planner.done(request, [make_claim(1, "t")] * urgent_jobs, now, now + 0.5)
         asked.append(request.branches[0].backlog)
 
-    assert asked == [locked, other]
+    assert asked == [urgent, other]
 
 
 def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:

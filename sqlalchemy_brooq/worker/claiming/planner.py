@@ -102,7 +102,8 @@ class ClaimPlanner:
         self._is_stopped = not topics
         self._claim_in_progress = False
         self._last_claim_was_limited = False
-        self._last_claim_was_empty = False
+        self._slots_to_fill = 0  # the free slots that the latest claim for the backlogs was meant for
+        self._has_unfilled_slots = False
 
     # The dispatcher's iteration
 
@@ -138,6 +139,7 @@ class ClaimPlanner:
                 request = self._request_limited(topic, capacity)
             elif plan.state is _State.READY:
                 request = self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
+                self._slots_to_fill = min(capacity.room(), plan.want)
             else:
                 request = None
             self._claim_in_progress = request is not None
@@ -161,7 +163,7 @@ class ClaimPlanner:
                 self._limited_claims.spend(finished - started, finished)
             elif claims is not None:
                 self._round_robin.record(request, claims)
-                self._last_claim_was_empty = not claims
+                self._has_unfilled_slots = len(claims) < self._slots_to_fill
             if claims:
                 self._searches.reset_misses()
 
@@ -232,8 +234,9 @@ class ClaimPlanner:
         searches = self._searches
         if plan.state is _State.IDLE:
             return earliest(searches.due_while_idle, searches.due_for_overrides if self._limited.has_work() else None)
-        # After an empty claim, the other backlogs are tried first. A search could find the same locked job again.
-        if plan.state is _State.READY and not self._last_claim_was_empty:
+        # Slots that a claim has left free go to the other backlogs first. If each search found another urgent job, or
+        # the same locked one, the lower priorities would never be reached.
+        if plan.state is _State.READY and not self._has_unfilled_slots:
             return searches.due_before_claim
         return searches.due_for_overrides
 
@@ -278,7 +281,7 @@ class ClaimPlanner:
 
     def _record_search(self, search: Search, result: SearchResult, now: float) -> None:
         self._searches.finish(search, result, now)
-        self._last_claim_was_empty = False
+        self._has_unfilled_slots = False
         if not self._round_robin.backlogs():
             self._prefetch.end_streak()  # the new jobs may be slow ones that another worker has returned
         is_full_search = search.since is None

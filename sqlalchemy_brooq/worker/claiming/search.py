@@ -20,10 +20,10 @@ JITTER: Final = 1.5
 """The poll interval and the cooldown are multiplied by a random factor between 1 and this."""
 FOLLOW_UP_DELAY: Final = 0.030
 """Seconds from a notification to a second search. Producers do not notify again for commits that follow closely."""
-MAX_MISSES: Final = 3
-"""How many notifications in a row may bring the worker no job, before each further one starts a `COOLDOWN`."""
 COOLDOWN: Final = 0.25
-"""Seconds until the next notification is followed. Without it, the cost of a job grows with the number of workers."""
+"""Seconds for which a notification that brings no job delays the next one, so that a job costs a large fleet little."""
+MISS_BURST: Final = 3
+"""How many such notifications may come in quick succession before any is delayed."""
 MAX_RESULT_AGE: Final = 0.1
 """Seconds for which claims rely on a search, and may overlook a more urgent job that came without a notification."""
 OVERRIDE_INTERVAL: Final = 1.0
@@ -60,8 +60,7 @@ class SearchSchedule:
         self._notified_at: float | None = None  # of the first notification since the latest search
         self._notified_topics: set[str] = set()
         self._follow_up_at: float | None = None
-        self._misses = 0
-        self._cooldown_until = 0.0
+        self._cooldown_until: float | None = None
 
         self._full_searches = TimeBudget(SEARCH_SHARE, MAX_FULL_SEARCH_DELAY)
         self._since: datetime | None = None  # where a partial search starts
@@ -71,7 +70,7 @@ class SearchSchedule:
     def due_while_idle(self) -> float | None:
         """When a worker that knows of no ready jobs searches."""
         notified_at = earliest(self._notified_at, self._follow_up_at)
-        if notified_at is not None:
+        if notified_at is not None and self._cooldown_until is not None:
             notified_at = max(notified_at, self._cooldown_until)
         full_search_at = self._full_searches.allowed_at if self._was_partial else None
         return earliest(self._poll_at, notified_at, full_search_at)
@@ -123,17 +122,19 @@ class SearchSchedule:
             self._full_searches.spend(now - search.started_at, now)
 
     def count_miss(self, now: float) -> None:
-        """Count a notification that has not brought a job yet. Above `MAX_MISSES`, start a cooldown.
+        """Count a notification that has not brought a job yet.
 
-        The jitter spreads the searches of a large fleet, so that one of its workers is always about to search.
+        Misses are limited like in a token bucket, so occasional ones delay nothing. The jitter spreads the searches of
+        a large fleet, so that one of its workers is always about to search.
         """
-        self._misses += 1
-        if self._misses > MAX_MISSES:
-            self._cooldown_until = now + _jittered(COOLDOWN)
+        start = now - MISS_BURST * COOLDOWN
+        if self._cooldown_until is not None:
+            start = max(start, self._cooldown_until)
+        self._cooldown_until = start + _jittered(COOLDOWN)
 
     def reset_misses(self) -> None:
         """Follow every notification again, because a claim has found jobs."""
-        self._misses, self._cooldown_until = 0, 0.0
+        self._cooldown_until = None
 
 
 def _jittered(seconds: float) -> float:
