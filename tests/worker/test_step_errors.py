@@ -212,12 +212,21 @@ def test_concurrent_failures_are_retried(session: Session, queue: brooq.Queue, s
     assert bank.calls == ["charge"] * 2
 
 
-def test_outage_of_many_gathered_steps_costs_one_attempt(session: Session, queue: brooq.Queue) -> None:
+@pytest.mark.parametrize("cleanup_time", [0, 0.2])
+def test_outage_of_many_gathered_steps_costs_one_attempt(
+    session: Session, queue: brooq.Queue, cleanup_time: float
+) -> None:
     attempts, bank = list[int](), Bank()
 
     async def call() -> None:
         if len(attempts) == 1:
             raise ConnectionError
+
+    async def branch(claim: Claim, number: int) -> None:
+        try:
+            await claim.astep(str(number), call)
+        finally:
+            await asyncio.sleep(cleanup_time if number else 0)
 
     async def pay(claim: Claim) -> None:
         with suppress(Declined):
@@ -226,12 +235,12 @@ def test_outage_of_many_gathered_steps_costs_one_attempt(session: Session, queue
     @queue.handler("t")
     async def handle(claim: Claim) -> None:
         attempts.append(claim.attempt)
-        tasks = [asyncio.create_task(claim.astep(str(number), call)) for number in range(5)]
+        tasks = [asyncio.create_task(branch(claim, number)) for number in range(5)]
         tasks.append(asyncio.create_task(pay(claim)))
         try:
             await asyncio.gather(*tasks)
         finally:
-            await asyncio.wait(tasks)
+            await tasks[-1]
             await claim.astep("clean up", int)
 
     assert (finish(session, queue, Job("t")), len(attempts)) == ("done", 2)

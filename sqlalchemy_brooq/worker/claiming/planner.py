@@ -100,7 +100,7 @@ class ClaimPlanner:
         self._limited_claims = TimeBudget(LIMITED_SHARE, MAX_LIMITED_DELAY)
         self._condition = threading.Condition()
         self._is_stopped = not topics
-        self._claim_in_progress = False
+        self.claim_in_progress = False
         self._last_claim_was_limited = False
         self._slots_to_fill = 0  # the free slots that the latest claim for the backlogs was meant for
         self._has_unfilled_slots = False
@@ -142,7 +142,7 @@ class ClaimPlanner:
                 self._slots_to_fill = min(capacity.room(), plan.want)
             else:
                 request = None
-            self._claim_in_progress = request is not None
+            self.claim_in_progress = request is not None
             return request
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, started: float, finished: float) -> None:
@@ -155,7 +155,7 @@ class ClaimPlanner:
             finished: When its result had been processed.
         """
         with self._condition:
-            self._claim_in_progress = False
+            self.claim_in_progress = False
             self._condition.notify_all()
             self._last_claim_was_limited = request.limited is not None
             if request.limited is not None:
@@ -174,9 +174,8 @@ class ClaimPlanner:
                 return self.poll_interval
             plan = self._plan(capacity, now)
             _, limited_at = self._next_limited(plan, capacity)
-            waits_for_slot = is_due(limited_at, now) and not capacity.room()
-            if waits_for_slot:
-                plan = _Plan(_State.FULL)
+            if is_due(limited_at, now) and not capacity.room():
+                plan = _Plan(_State.FULL)  # the limited topic waits for a slot, and nothing is prefetched meanwhile
             if plan.state is _State.READY:
                 return 0.0
             due_at = earliest(self._search_at(plan), self._limited.check_at, limited_at if capacity.room() else None)
@@ -211,11 +210,7 @@ class ClaimPlanner:
         """Stop claiming and wait briefly for a claim in progress."""
         with self._condition:
             self._is_stopped = True
-            self._condition.wait_for(self.is_idle, STOP_TIMEOUT)
-
-    def is_idle(self) -> bool:
-        """Return whether no claim is in progress."""
-        return not self._claim_in_progress
+            self._condition.wait_for(lambda: not self.claim_in_progress, STOP_TIMEOUT)
 
     # The rules
 

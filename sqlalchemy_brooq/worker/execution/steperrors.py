@@ -21,6 +21,8 @@ from sqlalchemy_brooq.errors import PreserveAttempt, RetryLater, Signal, Snooze,
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
 
 _SCALARS: Final = (str, int, float, NoneType)
+_SIBLING_TIMEOUT: Final = 5.0
+"""Seconds that a failed attempt waits for the ``finally`` blocks of its other asyncio tasks."""
 _RETRY_SIGNALS: Final = (RetryLater, Snooze, PreserveAttempt)
 
 
@@ -60,6 +62,14 @@ class StepErrors:
     def unhandled(self, error: BaseException) -> set[str]:
         """Return the steps whose errors have to be forgotten if the attempt ends with *error*."""
         return self._unhandled | self._find_with_siblings(error, self._raised.copy())
+
+    async def wait_for_failed_tasks(self) -> None:
+        """Wait briefly for the other asyncio tasks in which a step has failed. Their end tells if they handled it."""
+        this_task = asyncio.current_task()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_SIBLING_TIMEOUT):
+                while running := {task for task in self._tasks.values() if not task.done() and task is not this_task}:
+                    await asyncio.wait(running)
 
     def _find_with_siblings(self, error: BaseException, raised: Mapping[str, Exception]) -> set[str]:
         """Return the steps that `_find_unhandled` finds, and the concurrent steps whose errors ``gather`` has dropped.

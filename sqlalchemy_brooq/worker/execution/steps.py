@@ -225,9 +225,13 @@ class AttemptSteps:
 
         In a shutdown, also wait for the steps that run in threads, which another worker would otherwise start at once.
         """
-        with suppress(asyncio.CancelledError):  # the interruption was meant for the handler, which has ended
-            if self._errors.unhandled(error):
+        # An interruption was meant for the handler, which has ended.
+        if self._errors.unhandled(error):
+            with suppress(asyncio.CancelledError):
+                await self._errors.wait_for_failed_tasks()
+            with suppress(asyncio.CancelledError):
                 await self._run_blocking(partial(self.forget_unhandled, error))
+        with suppress(asyncio.CancelledError):
             while self._in_threads and isinstance(self._claim.cause, Shutdown):  # noqa: ASYNC110 - in other threads
                 await asyncio.sleep(_POLL_INTERVAL)
 

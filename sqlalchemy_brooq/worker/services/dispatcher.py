@@ -113,7 +113,9 @@ class Dispatcher(Service):
     def is_finished(self) -> bool:
         """Return whether all outcomes are written and no claim or orphan search is outstanding."""
         # The order matters: a claim's jobs are tracked before the claim counts as complete.
-        return self._planner.is_idle() and not len(self._tracker) and not self._orphans.is_due(time.monotonic())
+        if self._planner.claim_in_progress:
+            return False
+        return not len(self._tracker) and not self._orphans.is_due(time.monotonic())
 
     def _next_delay(self, now: float) -> float:
         if self._orphans.is_due(now):
