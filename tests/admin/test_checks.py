@@ -700,3 +700,16 @@ def test_claim_that_cannot_be_planned_is_reported(engine: Engine) -> None:
     run_sql(engine, "CREATE RULE audit AS ON UPDATE TO job DO ALSO NOTIFY audit")
 
     assert "DO ALSO rules are not supported" in single_problem(engine, "claim").text
+
+
+def test_check_reports_foreign_key_without_index(engine: Engine) -> None:
+    run_sql(engine, 'CREATE TABLE "Order" (n int, job_id uuid REFERENCES job (id), UNIQUE (n, job_id))')
+    run_sql(engine, "CREATE TABLE invoice (job_id uuid REFERENCES job (id))")
+    run_sql(engine, "CREATE INDEX ON invoice (job_id) WHERE job_id IS NOT NULL")
+
+    result = invoke("check", url=engine.url)
+
+    assert result.code == 1
+    assert 'indexes: the foreign key "Order_job_id_fkey" has no index' in result.out
+    assert 'CREATE INDEX CONCURRENTLY ON "Order" (job_id)' in result.out
+    assert "invoice" not in result.out

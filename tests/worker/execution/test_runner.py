@@ -246,7 +246,7 @@ def test_traceback_is_logged_from_handler_frame(
     trace = logging.Formatter().format(record)
     heading, _, frames = trace.partition("\nTraceback (most recent call last):\n")
     assert heading.endswith("attempt 1 raised")
-    assert frames.startswith(f'  File "{Path(__file__).parents[1]}')  # the worker's frames are omitted
+    assert frames.startswith(f'  File "{Path(__file__).parents[2]}')  # the worker's frames are omitted
     assert frames.endswith("\nValueError: no such order")
 
 

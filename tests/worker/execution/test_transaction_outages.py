@@ -1,4 +1,4 @@
-"""x"""
+"""Transactional handlers when connections, responses or the worker itself are lost."""
 
 from __future__ import annotations
 

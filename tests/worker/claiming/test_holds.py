@@ -19,7 +19,7 @@ from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows
 from tests.support.recording import capture_statements
 from tests.support.rows import hold_keys, insert_jobs
 from tests.support.waiting import assert_faster, eventually, job_row
-from tests.worker.test_limits import after_statement, execute, wait_for_states
+from tests.worker.claiming.test_limits import after_statement, execute, wait_for_states
 
 KEYED: Final[dict[str, Any]] = {"key_concurrency": 1}
 HOLDS: Final = [("key", KEYED), ("topic", KEYED), ("topic", {})]
