@@ -55,14 +55,9 @@ def resident_mb(pid: int) -> float:
     return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
-def plain_queue() -> brooq.Queue:
+def queue_with_all_services() -> brooq.Queue:
     queue = brooq.Queue(create_engine(os.environ[URL_VARIABLE]))
     queue.register(TOPIC, lambda _claim: None)
-    return queue
-
-
-def queue_with_all_services() -> brooq.Queue:
-    queue = plain_queue()
     queue.register("periodic", lambda _claim: None, brooq.HandlerOptions(cron="0 0 1 1 *"))
     queue.register("limited", lambda _claim: None, brooq.HandlerOptions(global_concurrency=5, rate_limit="100/s"))
     return queue

@@ -73,7 +73,7 @@ def measure(trial: Trial, *, concurrent: bool) -> Metrics:
         servers = [_postmaster(database)]
         if uses_redis:
             servers.append(stack.enter_context(_run_redis()).pid)
-            contestant.fill(database.url, "ready", count)
+            contestant.fill(database.url, count)
         worker = Service(contestant.worker_command(concurrent=concurrent), contestant.variables(database.url))
         stack.callback(worker.close)
 

@@ -34,17 +34,16 @@ def format_table(name: str, results: Sequence[Result]) -> Iterator[str]:
     scenario = SCENARIOS[name]
     results = [result for result in results if result.scenario == name]
     baselines = [baseline for baseline in BASELINES if any(result.contestant == baseline for result in results)]
-    first_case, first_metric = scenario.cases[0].name, next(iter(scenario.metrics))
-    base_cases = [first_case] if scenario.relative and {result.case for result in results} > {first_case} else []
-    columns = [*scenario.metrics, *(f"÷ {base}" for base in baselines + base_cases)]
+    first_metric = next(iter(scenario.metrics))
+    columns = [*scenario.metrics, *(f"÷ {base}" for base in baselines)]
     yield format_row(["", "", *columns])
     yield "|---|---|" + "--:|" * len(columns)
     for case, contestant in dict.fromkeys((result.case, result.contestant) for result in results):
         measured = by_repetition(results, name, case, contestant)
         cells = [summarize(values_of(measured, metric), digits) for metric, digits in scenario.metrics.items()]
-        for base in [(case, other) for other in baselines] + [(other, contestant) for other in base_cases]:
-            values = ratios(measured, by_repetition(results, name, *base), first_metric, first_metric)
-            cells.append("" if base == (case, contestant) else summarize(values, 2))
+        for baseline in baselines:
+            values = ratios(measured, by_repetition(results, name, case, baseline), first_metric, first_metric)
+            cells.append("" if baseline == contestant else summarize(values, 2))
         yield format_row([case, contestant, *cells])
     yield from format_errors(results)
 

@@ -59,7 +59,7 @@ class Plan:
         scenario = SCENARIOS[self.scenario]
         cases = [case for case in scenario.cases if not self.cases or any(part in case.name for part in self.cases)]
         for case, contestant in product(cases, map(load_contestant, self.contestants)):
-            if contestant.kind in scenario.kinds and (case.peers or contestant.kind not in {"peer", "producer"}):
+            if contestant.kind in scenario.kinds:
                 yield self._measure(Trial(server, contestant, self.scale), case, repetition)
 
     def _measure(self, trial: Trial, case: Case, repetition: int) -> Result:
@@ -91,15 +91,15 @@ PUBLISHED_PLANS: Final = {
     plan.scenario: plan
     for plan in (
         Plan("application", [f"applications:{name}" for name in APPLICATIONS], 3),
-        Plan("queues", (*OURS, "bare", *PEERS), 3, ["1 process"]),
+        Plan("queues", (*OURS, "bare", *PEERS), 3),
         Plan("everyday", ("ours:threads",), 3),
         # The adapters of chancy and oban always set a concurrency.
         Plan("defaults", (*OURS, FASTEST_PEER, "peers:beanqueue", "peers:procrastinate"), 3),
         Plan("flow", ("ours:async", FASTEST_PEER), 3),
-        Plan("bulk", ("ours:async", "bare", *PEERS, "peers:awa"), 3, ["without keys"], 0.5),
-        Plan("single", ("ours:async", "bare", *PEERS), 3, ["queue.enqueue"], 0.4),
-        Plan("pickup", ("ours:async", "bare", *PEERS), 1, ["10 jobs/s"], 0.25),
+        Plan("bulk", ("ours:async", "bare", *PEERS, "peers:awa"), 3, scale=0.5),
+        Plan("single", ("ours:async", "bare", *PEERS), 3, scale=0.4),
+        Plan("pickup", ("ours:async", "bare", *PEERS), 1, scale=0.25),
         Plan("fleet", ("ours:async",), 1),
-        Plan("idle", ("ours:command",), 1, ["all services"]),
+        Plan("idle", ("ours:command",), 1),
     )
 }

@@ -172,8 +172,8 @@ class Server:
     def _fill(url: URL, contestant: Contestant, jobs: Mapping[JobKind, int]) -> None:
         url_string = url.render_as_string(hide_password=False)
         contestant.set_up(url_string)
-        for kind, count in jobs.items():
-            contestant.fill(url_string, kind, count)
+        if "ready" in jobs:
+            contestant.fill(url_string, jobs["ready"])
         with psycopg.connect(conninfo(url), autocommit=True) as connection:
             connection.execute("VACUUM ANALYZE")
 

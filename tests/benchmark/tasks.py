@@ -14,7 +14,7 @@ _TIMESTAMP: Final = struct.Struct("d")
 
 JOBS_PER_BATCH: Final = 10
 
-EntryPoint = Literal["enqueue", "session", "batch"]
+EntryPoint = Literal["enqueue", "batch"]
 
 
 @dataclass(frozen=True)
@@ -34,10 +34,7 @@ class RunWorker:
         count: The total number of jobs.
         slots: The number of jobs that the process may hold. With ``None``, all settings keep their defaults.
         timed: Whether to record when each job starts.
-        seconds: How long each handler sleeps. If set, *slots* is the exact concurrency.
-        fail_every: Every n-th job fails on its first attempt; 0 disables this.
-        steps: The length of the chain that each job starts.
-        processes: The number of processes, for a contestant that starts its own.
+        seconds: How long each handler sleeps, for a contestant with a queue factory.
         queues: The number of workers in the process, for a contestant with a queue factory.
     """
 
@@ -47,9 +44,6 @@ class RunWorker:
     slots: int | None = None
     timed: bool = False
     seconds: float = 0.0
-    fail_every: int = 0
-    steps: int = 1
-    processes: int = 1
     queues: int = 1
 
 
@@ -69,11 +63,10 @@ class EnqueueSingle:
 
 @dataclass(frozen=True)
 class EnqueueBulk:
-    """Enqueue jobs with the queue's fastest API. With *keyed*, each job has an idempotency key."""
+    """Enqueue jobs with the queue's fastest API."""
 
     url: str
     count: int
-    keyed: bool = False
 
 
 Task = CreateTables | RunWorker | EnqueueSingle | EnqueueBulk
@@ -123,9 +116,9 @@ class Progress:
     def first_started_at(self) -> float:
         return float(_TIMESTAMP.unpack_from(self._map, 0)[0])
 
-    def all_started(self, *, first: int | None = None) -> bool:
-        """Return whether all jobs, or the *first* n, have started. This is cheap enough for polling."""
-        end = _TIMESTAMP.size + (self.count if first is None else first)
+    def all_started(self) -> bool:
+        """Return whether all jobs have started. This is cheap enough for polling."""
+        end = self._timestamps_offset
         missing = self._map.find(b"\0", self._scan_offset, end)
         self._scan_offset = end if missing < 0 else missing
         return missing < 0

@@ -15,14 +15,13 @@ from tests.benchmark.runner import Result
 from tests.benchmark.soak import Sample, format_summary
 from tests.benchmark.steady import Period, summarize
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.slow
 def test_smoke_run(server_url: URL, tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     arguments = [
         *("--quick", "--scale=0.002", f"--json={output}", f"--url={server_url.render_as_string(hide_password=False)}"),
-        *("--only=drain", "--case=10 slots, 1 process", "--only=single", "--case=queue.enqueue"),
+        *("--only=queues", "--only=single"),
         *("--contestant=ours:async", "--contestant=bare"),
     ]
 
@@ -31,12 +30,13 @@ def test_smoke_run(server_url: URL, tmp_path: Path) -> None:
     assert run.exit_code == 0, run.output
     results = json.loads(output.read_text())["results"]
     assert [(result["scenario"], result["contestant"], result["error"]) for result in results] == [
-        (scenario, contestant, None) for scenario in ("drain", "single") for contestant in ("brooq, async", "bare SQL")
+        (scenario, contestant, None) for scenario in ("queues", "single") for contestant in ("brooq, async", "bare SQL")
     ]
     assert all(result["figures"]["jobs/s"] > 0 for result in results)
     assert "| jobs/s | WAL B/job | ÷ bare SQL |" in run.stdout
 
 
+@pytest.mark.slow
 def test_publishing_one_scenario_keeps_the_others(server_url: URL, tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     kept, replaced = (asdict(Result(name, "old", "brooq, async", 0, {}, 1.0)) for name in ("bulk", "everyday"))
@@ -51,6 +51,7 @@ def test_publishing_one_scenario_keeps_the_others(server_url: URL, tmp_path: Pat
     assert [(result["case"], result["error"]) for result in others] == [("add", None), ("transactional", None)]
 
 
+@pytest.mark.slow
 def test_application_is_measured_by_the_rows_of_its_jobs(server_url: URL, tmp_path: Path) -> None:
     output = tmp_path / "results.json"
     arguments = [

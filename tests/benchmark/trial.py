@@ -29,7 +29,6 @@ WORK_STATEMENT: Final = re.compile(r"\A(?!BEGIN|COMMIT|ROLLBACK|SAVEPOINT|RELEAS
 """Matches all statements except transaction control and settings."""
 
 Metrics = dict[str, float]
-PollCallback = Callable[[Progress, Child], None]
 
 
 @dataclass(frozen=True)
@@ -48,7 +47,7 @@ class Trial:
         """Create a vacuumed database from a template with *jobs*, plus *insert* newly inserted ready jobs."""
         with self.server.database(self.contestant, jobs) as database:
             if insert:
-                database.execute(self.contestant.insert_sql("ready", insert))
+                database.execute(self.contestant.insert_sql(insert))
             database.vacuum_and_checkpoint()
             yield database
 
@@ -61,15 +60,7 @@ class Trial:
             "WAL B/job": (database.wal_bytes() - wal_before) / task.count,
         }
 
-    def drain(
-        self,
-        database: Database,
-        count: int,
-        slots: int | None,
-        processes: int = 1,
-        on_poll: PollCallback | None = None,
-        **options: Any,
-    ) -> Metrics:
+    def drain(self, database: Database, count: int, slots: int | None, processes: int = 1, **options: Any) -> Metrics:
         """Run the *count* ready jobs in *database*. The *options* are passed to `RunWorker`."""
         with temporary_progress(count) as progress:
             task = RunWorker(database.url, progress.path, count, slots, **options)
@@ -77,17 +68,13 @@ class Trial:
                 wal_before = database.wal_bytes()
                 for worker in workers:
                     worker.start()
-                rate = self.wait_for_drain(database, progress, workers, on_poll)
+                rate = self.wait_for_drain(database, progress, workers)
                 return {"jobs/s": rate, "WAL B/job": (database.wal_bytes() - wal_before) / progress.started_count()}
 
-    def wait_for_drain(
-        self, database: Database, progress: Progress, workers: Sequence[Child], on_poll: PollCallback | None = None
-    ) -> float:
+    def wait_for_drain(self, database: Database, progress: Progress, workers: Sequence[Child]) -> float:
         """Return the jobs per second, from the start of the first job until the last one is settled."""
         deadline = time.monotonic() + DRAIN_TIMEOUT
         while not progress.all_started() and time.monotonic() < deadline:
-            if on_poll:
-                on_poll(progress, workers[0])
             for worker in workers:
                 worker.check()
             time.sleep(DRAIN_POLL_INTERVAL)
@@ -103,12 +90,11 @@ class Trial:
         count: int,
         interval: float,
         slots: int | None = None,
-        steps: int = 1,
         processes: int = 1,
         batched: bool = False,
         queues: int = 1,
     ) -> Metrics:
-        """Measure the latency from the producer's commit to the start of the (last) handler.
+        """Measure the latency from the producer's commit to the start of the handler.
 
         With several worker *processes*, each of which runs *queues* workers, also count their statements.
         If *batched*, each of the *count* transactions enqueues `JOBS_PER_BATCH` jobs.
@@ -121,9 +107,7 @@ class Trial:
         ):
             if processes > 1:
                 database.enable_statement_count()
-            worker_task = RunWorker(
-                database.url, started.path, count * size, slots, timed=True, steps=steps, queues=queues
-            )
+            worker_task = RunWorker(database.url, started.path, count * size, slots, timed=True, queues=queues)
             producer_task = EnqueueSingle(
                 database.url, count, "batch" if batched else "enqueue", interval, committed.path
             )

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Mapping
 from importlib import import_module
-from typing import ClassVar, Literal, NamedTuple, Protocol, cast
+from typing import Literal, NamedTuple, Protocol, cast
 
 from tests.benchmark.tasks import EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
@@ -61,10 +61,10 @@ class Contestant(Protocol):
     def set_up(self, url: str) -> None:
         """Call `create_tables` in a suitable process."""
 
-    def fill(self, url: str, kind: JobKind, count: int) -> None:
+    def fill(self, url: str, count: int) -> None:
         """Insert *count* jobs."""
 
-    def insert_sql(self, kind: JobKind, count: int) -> str:
+    def insert_sql(self, count: int) -> str:
         """Return a statement that inserts *count* jobs, if the queue supports that."""
 
     def create_tables(self, url: str) -> None:
@@ -80,8 +80,7 @@ class Contestant(Protocol):
         """Enqueue jobs and return the elapsed ``seconds`` and, optionally, the time spent ``building`` objects."""
 
 
-JobKind = Literal["ready", "finished", "others", "future"]
-"""Jobs to drain, finished jobs, older ready jobs of other topics, or scheduled jobs."""
+JobKind = Literal["ready"]
 
 
 def load_contestant(spec: str) -> Contestant:
@@ -100,38 +99,19 @@ class JobTableContestant:
     python = sys.executable
     unsettled_sql = "SELECT 1 FROM job WHERE state = 'processing' AND locked_until IS NOT NULL LIMIT 1"
 
-    _INSERT_SQL: ClassVar[Mapping[JobKind, str]] = {
-        "ready": """
-            INSERT INTO job (topic, payload)
-            SELECT 'bench', jsonb_build_object('n', n) FROM generate_series(0, {count} - 1) n""",
-        "finished": """
-            INSERT INTO job (topic, payload, state, attempts, available_at, claimed_at, locked_by, locked_until,
-                             created_at, updated_at)
-            SELECT 'bench', jsonb_build_object('n', n), 'done', 1, at, at, 'host:1:00000000', at + interval '2 min',
-                   at, at
-            FROM (SELECT n, now() - (1 + {count} - n) * interval '1 s' AS at
-                  FROM generate_series(1, {count}) n) series""",
-        "others": """
-            INSERT INTO job (topic, payload, available_at)
-            SELECT 'other.' || n % 50, jsonb_build_object('n', n), now() - interval '1 hour'
-            FROM generate_series(1, {count}) n""",
-        "future": """
-            INSERT INTO job (topic, payload, available_at)
-            SELECT 'bench', jsonb_build_object('n', n), now() + interval '1 day' + n * interval '1 s'
-            FROM generate_series(1, {count}) n""",
-    }
-
     def set_up(self, url: str) -> None:
         self.create_tables(url)
 
     def create_tables(self, url: str) -> None:
         raise NotImplementedError
 
-    def fill(self, url: str, kind: JobKind, count: int) -> None:
+    def fill(self, url: str, count: int) -> None:
         import psycopg
 
         with psycopg.connect(url.replace("+psycopg", "", 1), autocommit=True) as connection:
-            connection.execute(self.insert_sql(kind, count).encode())
+            connection.execute(self.insert_sql(count).encode())
 
-    def insert_sql(self, kind: JobKind, count: int) -> str:
-        return self._INSERT_SQL[kind].format(count=count)
+    def insert_sql(self, count: int) -> str:
+        return f"""
+            INSERT INTO job (topic, payload)
+            SELECT 'bench', jsonb_build_object('n', n) FROM generate_series(0, {count} - 1) n"""

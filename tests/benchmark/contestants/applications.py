@@ -14,7 +14,7 @@ from typing import Final, cast
 
 from tests.benchmark import applications
 from tests.benchmark.applications import CONCURRENCY, DATABASE_VARIABLE, VARIANT_VARIABLE
-from tests.benchmark.contestants import Contestant, JobKind, Kind, Parent
+from tests.benchmark.contestants import Contestant, Kind, Parent
 from tests.benchmark.environments import Environment
 from tests.benchmark.tasks import CreateTables, EnqueueSingle, Progress
 
@@ -161,7 +161,7 @@ class Application:
 
         run_task(cast(Contestant, self), CreateTables(url))
 
-    def fill(self, url: str, _kind: JobKind, count: int) -> None:
+    def fill(self, url: str, count: int) -> None:
         from tests.benchmark.child import run_task
 
         run_task(cast(Contestant, self), EnqueueSingle(url, count))

@@ -1,4 +1,4 @@
-"""The baseline: psycopg alone, on the same table. ``bare:100`` claims 100 rows at a time.
+"""The baseline: psycopg alone, on the same table.
 
 One autocommit statement claims a batch and another settles it. There are no topics, priorities, lease renewals, retries
 or cancellation.
@@ -41,22 +41,15 @@ SETTLE: Final = """
     WHERE job.id = settled.id AND state = 'processing' AND locked_by = 'bare' AND job.claimed_at = settled.claimed_at"""
 INSERT: Final = "INSERT INTO job (id, topic, payload) VALUES (%s, %s, %s::jsonb)"
 INSERT_AND_NOTIFY: Final = f"WITH new AS ({INSERT} RETURNING 1) SELECT pg_notify('bench', '') FROM new"
-INSERT_KEYED: Final = """
-    INSERT INTO job (id, topic, payload, idempotency_key)
-    SELECT id, 'bench', payload, key FROM unnest(%s::uuid[], %s::jsonb[], %s::text[]) AS new (id, payload, key)
-    ON CONFLICT (topic, idempotency_key) WHERE idempotency_key IS NOT NULL DO NOTHING"""
 
 
 class Bare(JobTableContestant):
-    """Claims *batch* rows at a time, or by default as many as the task has slots."""
+    """Claims as many rows at a time as the task has slots."""
 
+    name = "bare SQL"
     kind: Kind = "loop"
     tables = "bare"
     rates = Rates(240_000, 4_700, 40_000)
-
-    def __init__(self, batch: int | None) -> None:
-        self.name = "bare SQL" if batch is None else f"bare SQL, {batch} rows"
-        self._batch = batch
 
     def versions(self) -> Mapping[str, str]:
         return {"psycopg": f"{version('psycopg')} ({psycopg.pq.__impl__})"}
@@ -77,7 +70,7 @@ class Bare(JobTableContestant):
 
     def run_worker(self, task: RunWorker, progress: Progress, parent: Parent) -> None:
         mark = progress.stamp if task.timed else progress.mark
-        limit = self._batch or min(task.slots or BATCH_SIZE, MAX_BATCH_SIZE)
+        limit = min(task.slots or BATCH_SIZE, MAX_BATCH_SIZE)
         with connect(task.url) as connection:
             connection.execute("LISTEN bench")
             cursor = connection.cursor(binary=True)
@@ -104,7 +97,7 @@ class Bare(JobTableContestant):
             parent.wait_for_start()
             started = time.perf_counter()
             for numbers in batches(task.count):
-                (_insert_keyed if task.keyed else _copy)(connection, numbers)
+                _copy(connection, numbers)
             return {"seconds": time.perf_counter() - started}
 
 
@@ -135,11 +128,5 @@ def _copy(connection: psycopg.Connection[tuple[Any, ...]], numbers: range) -> No
             copy.write_row((new_id(), TOPIC, Jsonb({"n": number})))
 
 
-def _insert_keyed(connection: psycopg.Connection[tuple[Any, ...]], numbers: range) -> None:
-    ids = [new_id() for _ in numbers]
-    payloads = [json.dumps({"n": number}) for number in numbers]
-    connection.execute(INSERT_KEYED, [ids, payloads, [f"key-{number}" for number in numbers]])
-
-
-def create(variant: str) -> Contestant:
-    return Bare(int(variant) if variant else None)
+def create(_variant: str) -> Contestant:
+    return Bare()

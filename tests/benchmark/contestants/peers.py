@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING, Final, cast
 
-from tests.benchmark.contestants import Contestant, JobKind, Kind, Parent, Rates
+from tests.benchmark.contestants import Contestant, Kind, Parent, Rates
 from tests.benchmark.environments import Environment
 from tests.benchmark.tasks import CreateTables, EnqueueBulk, EnqueueSingle, Progress, RunWorker
 
@@ -149,14 +149,12 @@ class Peer:
 
         run_task(cast(Contestant, self), CreateTables(url))
 
-    def fill(self, url: str, kind: JobKind, count: int) -> None:
+    def fill(self, url: str, count: int) -> None:
         from tests.benchmark.child import run_task
 
-        if kind != "ready":
-            raise ValueError(f"{self.name} supports only ready jobs, got {kind!r}")
         run_task(cast(Contestant, self), EnqueueBulk(url, count))
 
-    def insert_sql(self, kind: JobKind, count: int) -> str:
+    def insert_sql(self, count: int) -> str:
         raise NotImplementedError(f"{self.name} cannot be filled with SQL")
 
     def create_tables(self, url: str) -> None:
@@ -171,8 +169,6 @@ class Peer:
         return self._load_adapter().enqueue_single(task, progress, parent)
 
     def enqueue_bulk(self, task: EnqueueBulk, parent: Parent) -> dict[str, float]:
-        if task.keyed:
-            raise NotImplementedError(f"{self.name} is measured without keys only")
         return self._load_adapter().enqueue_bulk(task, parent)
 
     def _load_adapter(self) -> Adapter:

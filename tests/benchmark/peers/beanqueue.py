@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass
-from typing import Any
 
 import bq
 from bq.config import Config
@@ -24,7 +23,6 @@ class _HandlerState:
     """Global state, because the handler is imported by name and cannot be a closure."""
 
     mark: Mark = lambda _number: None
-    seconds: float = 0.0
 
 
 PLACEHOLDER_URL = "postgresql://localhost/unused"
@@ -36,8 +34,6 @@ APP = bq.BeanQueue(Config(PROCESSOR_PACKAGES=[__name__], DATABASE_URL=PLACEHOLDE
 @APP.processor(channel=TOPIC)
 def handle(n: int) -> None:
     STATE.mark(n)
-    if STATE.seconds:
-        time.sleep(STATE.seconds)
 
 
 class BeanQueue:
@@ -47,12 +43,12 @@ class BeanQueue:
         engine.dispose()
 
     def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
-        STATE.mark, STATE.seconds = mark, task.seconds
-        settings, pool = _settings(task)
+        STATE.mark = mark
+        settings = {} if task.slots is None else {"BATCH_SIZE": BEANQUEUE_BATCH}
         APP.config = Config(
             PROCESSOR_PACKAGES=[__name__], DATABASE_URL=PLACEHOLDER_URL, METRICS_HTTP_SERVER_ENABLED=False, **settings
         )
-        APP.create_default_engine = lambda: create_engine(_url(task.url), **pool)
+        APP.create_default_engine = lambda: create_engine(_url(task.url), poolclass=SingletonThreadPool)
         parent.wait_for_start()
         APP.process_tasks((TOPIC,))
 
@@ -81,14 +77,6 @@ class BeanQueue:
                 session.add_all([handle.run(n=number) for number in numbers])
                 session.commit()
             return {"seconds": time.perf_counter() - started}
-
-
-def _settings(task: RunWorker) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the keyword arguments for the configuration and for the engine."""
-    if task.slots is not None and task.seconds:
-        return {"MAX_WORKER_THREADS": task.slots}, {"pool_size": task.slots + 5}
-    batch = {} if task.slots is None else {"BATCH_SIZE": BEANQUEUE_BATCH}
-    return batch, {"poolclass": SingletonThreadPool}
 
 
 def _url(url: str) -> str:

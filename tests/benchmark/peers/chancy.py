@@ -21,7 +21,6 @@ class _HandlerState:
     """Global state, because the handler is imported by name and cannot be a closure."""
 
     mark: Mark = lambda _number: None
-    seconds: float = 0.0
 
 
 STATE = _HandlerState()
@@ -30,8 +29,6 @@ STATE = _HandlerState()
 @job(queue=TOPIC)
 async def handle(*, n: int) -> None:
     STATE.mark(n)
-    if STATE.seconds:
-        await asyncio.sleep(STATE.seconds)
 
 
 class Chancy:
@@ -44,12 +41,12 @@ class Chancy:
         asyncio.run(main())
 
     def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
-        STATE.mark, STATE.seconds = mark, task.seconds
+        STATE.mark = mark
 
         async def main() -> None:
             async with App(conninfo(task.url)) as app:
                 if task.slots is not None:
-                    await app.declare(_tuned_queue(task), upsert=True)
+                    await app.declare(_tuned_queue(), upsert=True)
                 parent.wait_for_start()
                 async with Worker(app, register_signal_handlers=False) as worker:
                     await worker.wait_for_shutdown()
@@ -77,9 +74,8 @@ class Chancy:
         return {"seconds": asyncio.run(main())}
 
 
-def _tuned_queue(task: RunWorker) -> Any:
-    concurrency = task.slots if task.seconds else CHANCY_CONCURRENCY
-    return Queue(TOPIC, executor=App.Executor.Async, concurrency=concurrency, eager_polling=True)
+def _tuned_queue() -> Any:
+    return Queue(TOPIC, executor=App.Executor.Async, concurrency=CHANCY_CONCURRENCY, eager_polling=True)
 
 
 def _job(number: int) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -25,7 +24,6 @@ class _HandlerState:
     """Global state, because the handler is imported by name and cannot be a closure."""
 
     mark: Mark = lambda _number: None
-    seconds: float = 0.0
 
 
 STATE = _HandlerState()
@@ -37,8 +35,6 @@ class Handle:
 
     async def process(self, job: Any) -> None:
         STATE.mark(job.args["n"])
-        if STATE.seconds:
-            await asyncio.sleep(STATE.seconds)
 
 
 class Oban:
@@ -50,8 +46,8 @@ class Oban:
         uvloop.run(main())
 
     def run_worker(self, task: RunWorker, mark: Mark, parent: Parent) -> None:
-        STATE.mark, STATE.seconds = mark, task.seconds
-        limit = 10 if task.slots is None else task.slots if task.seconds else OBAN_LIMIT
+        STATE.mark = mark
+        limit = 10 if task.slots is None else OBAN_LIMIT
 
         async def main() -> None:
             async with _pool(task.url, OBAN_CONNECTIONS) as pool:

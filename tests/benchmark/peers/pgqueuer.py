@@ -39,8 +39,6 @@ class PgQueuer:
                 @manager.entrypoint(TOPIC)
                 async def handle(job: Job) -> None:
                     mark(int(job.payload))
-                    if task.seconds:
-                        await asyncio.sleep(task.seconds)
 
                 parent.wait_for_start()
                 await manager.run(**self._settings(task))
@@ -75,8 +73,6 @@ class PgQueuer:
     def _settings(self, task: RunWorker) -> dict[str, Any]:
         if task.slots is None:
             return {}
-        if task.seconds:
-            return {"batch_size": task.slots // 2, "max_concurrent_tasks": task.slots}
         return {"batch_size": PGQUEUER_BATCHES[self._driver], "dequeue_timeout": timedelta(seconds=30)}
 
     @asynccontextmanager

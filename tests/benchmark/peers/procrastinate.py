@@ -28,9 +28,7 @@ class Procrastinate:
             concurrency = PROCRASTINATE_CONCURRENCY
             if task.slots is None:
                 concurrency = 1  # its default
-            elif task.seconds:
-                concurrency = task.slots
-            app, _ = _app(task.url, concurrency + 4, mark, task.seconds)
+            app, _ = _app(task.url, concurrency + 4, mark)
             async with app.open_async():
                 parent.wait_for_start()
                 await app.run_worker_async(concurrency=concurrency, install_signal_handlers=False)
@@ -58,14 +56,12 @@ class Procrastinate:
         return {"seconds": asyncio.run(main())}
 
 
-def _app(url: str, connections: int = 4, mark: Mark = lambda _number: None, seconds: float = 0.0) -> tuple[Any, Any]:
+def _app(url: str, connections: int = 4, mark: Mark = lambda _number: None) -> tuple[Any, Any]:
     app = App(connector=PsycopgConnector(conninfo=conninfo(url), min_size=1, max_size=connections))
 
     @app.task(name=TOPIC)
     async def handle(n: int) -> None:
         mark(n)
-        if seconds:
-            await asyncio.sleep(seconds)
 
     return app, handle
 
