@@ -116,9 +116,9 @@ class Progress:
     def first_started_at(self) -> float:
         return float(_TIMESTAMP.unpack_from(self._map, 0)[0])
 
-    def all_started(self) -> bool:
-        """Return whether all jobs have started. This is cheap enough for polling."""
-        end = self._timestamps_offset
+    def all_started(self, *, first: int | None = None) -> bool:
+        """Return whether all jobs, or the *first* n, have started. This is cheap enough for polling."""
+        end = _TIMESTAMP.size + (self.count if first is None else first)
         missing = self._map.find(b"\0", self._scan_offset, end)
         self._scan_offset = end if missing < 0 else missing
         return missing < 0
