@@ -73,6 +73,12 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _commands_share_compiled_statements() -> Iterator[None]:
+    with patch("sqlalchemy_brooq.cli.options.create_engine", make_engine):
+        yield
+
+
 @pytest.fixture
 def database_url(server_url: URL, admin: Admin, migrated: NoopExecutor) -> Iterator[URL]:
     """A new, migrated database."""

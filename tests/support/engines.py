@@ -11,6 +11,8 @@ from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 MAX_STATEMENTS: Final = 2_000
+CONNECTION_OPTIONS: Final = frozenset({"connect_args", "isolation_level", "max_overflow", "pool_size", "pool_timeout"})
+"""Options of an engine that have no effect on its compiled statements."""
 
 
 class SharedCache(dict[Any, Any]):
@@ -29,14 +31,20 @@ def _without_instance(key: tuple[Any, ...]) -> tuple[Any, ...]:
     return type(key[0]), *key[1:]
 
 
-_SHARED: Final = {"execution_options": {"compiled_cache": SharedCache()}}
+_CACHE: Final = SharedCache()
 
 
 def make_engine(url: URL, **options: Any) -> Engine:
-    """Like ``create_engine``. An engine with *options* has its own cache, because they may change its dialect."""
-    return create_engine(url, **(options or _SHARED))
+    """Like ``create_engine``. The engine has its own cache if *options* may change how statements are compiled."""
+    return create_engine(url, **_with_shared_cache(options))
 
 
 def make_async_engine(url: URL, **options: Any) -> AsyncEngine:
     """Like `make_engine`, for an ``AsyncEngine``."""
-    return create_async_engine(url, **(options or _SHARED))
+    return create_async_engine(url, **_with_shared_cache(options))
+
+
+def _with_shared_cache(options: dict[str, Any]) -> dict[str, Any]:
+    if options.keys() <= CONNECTION_OPTIONS:
+        return {**options, "execution_options": {"compiled_cache": _CACHE}}
+    return options
