@@ -90,17 +90,17 @@ def test_user_name_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) -> 
     assert "\n" not in record.getMessage()
 
 
-@pytest.mark.slow
 def test_frozen_server_times_out_and_recovers(
     freezable_engine: tuple[Engine, Event], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, frozen = freezable_engine
-    monkeypatch.setattr("sqlalchemy_brooq.web.backend.CLIENT_TIMEOUT_MARGIN", timedelta(seconds=0.2))
-    api = ApiClient(engine)
+    api = ApiClient(engine, statement_timeout="30s")
     api.get("holders")
     frozen.set()
 
-    assert api.get("holders", 503)["detail"] == "Could not connect to the database."
+    with monkeypatch.context() as patch:  # one second for this request only: the others may be slow
+        patch.setattr("sqlalchemy_brooq.web.backend.CLIENT_TIMEOUT_MARGIN", timedelta(seconds=-29))
+        assert api.get("holders", 503)["detail"] == "Could not connect to the database."
     frozen.clear()
     assert api.get("holders") == {"holders": []}
 

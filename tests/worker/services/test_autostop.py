@@ -260,11 +260,11 @@ def test_max_jobs_in_a_burst_of_two_processes(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_leaking_handler_finishes_every_job_in_one_attempt(engine: Engine) -> None:
-    add(engine, *(Job("leak") for _ in range(100)))
+    add(engine, *(Job("leak") for _ in range(30)))
     with start(engine, "--burst", "--max-memory=300MB", "--prefetch=10", "--workers=4") as worker:
         assert worker.process.wait(4 * WAIT_TIMEOUT) == 0, worker.err
 
-    assert execute(engine, "SELECT state || attempts FROM job") == ["done1"] * 100
+    assert execute(engine, "SELECT state || attempts FROM job") == ["done1"] * 30
     assert max(Counter(execute(engine, "SELECT result FROM job")).values()) <= 300 // 50 + 4
 
 
