@@ -24,8 +24,6 @@ from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, Backlog, ClaimRequest,
 
 STOP_TIMEOUT: Final = 1.0
 """Seconds that `ClaimPlanner.stop` waits for a claim in progress."""
-REFILL_SHARE: Final = 0.25
-"""While all slots are busy, a claim waits until it can fill this share of the slots and prefetched jobs."""
 MAX_LIMITED_BATCH_SIZE: Final = 100
 """The maximum number of jobs in a claim for a limited topic, which keeps other workers waiting."""
 LIMITED_SHARE: Final = 0.2
@@ -220,8 +218,7 @@ class ClaimPlanner:
             return _Plan(_State.IDLE)
         backlogs, prefetch = self._prefetch.plan(available, capacity.running, now)
         want = min(capacity.room(prefetch), MAX_BATCH_SIZE)
-        refill_size = min(capacity.slots + prefetch, 2 * MAX_BATCH_SIZE) * REFILL_SHARE
-        if not capacity.room() and want < refill_size:
+        if not want:
             return _Plan(_State.FULL)
         return _Plan(_State.READY, want, backlogs, equal_shares=prefetch > 0 and self._prefetch.equal_shares)
 

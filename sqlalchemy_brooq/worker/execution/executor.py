@@ -132,6 +132,11 @@ class Executor:
             self._tracker.release(attempt, RETURNED)
         self._launch(admitted)
 
+    def wait_for_prefetched(self, timeout: float) -> None:
+        """Wait up to *timeout* seconds until no attempt is waiting for a slot."""
+        with self._condition:
+            self._condition.wait_for(lambda: not self._waiting, timeout)
+
     def run_inline(self, attempt: Attempt) -> StartTask | None:
         """Run a started attempt without a slot, for the test helpers.
 
@@ -324,7 +329,7 @@ class Executor:
             self._running.pop(attempt, None)
             admitted = self._admit() if self._waiting else []
             idle = not self._running
-            if idle or not self._admitting:
+            if idle or not self._admitting or (admitted and not self._waiting):
                 self._condition.notify_all()
         if self._closed:  # no dispatcher is left to update the metrics
             self._reporter.flush()

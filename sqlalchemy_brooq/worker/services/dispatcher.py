@@ -33,6 +33,11 @@ from sqlalchemy_brooq.worker.store import (
 )
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
+BATCH_DELAY: Final = 0.03
+"""The most seconds from a claim to the next statement while prefetched jobs keep the slots busy.
+
+Otherwise jobs that take about as long as a statement would each be settled and replaced by a statement of their own.
+"""
 ORPHAN_SEARCH_WINDOW: Final = 20.0
 """Seconds to keep searching for orphans once the server responds again. A slow server may commit a claim late."""
 MAX_REJECTIONS: Final = 6
@@ -71,9 +76,12 @@ class Dispatcher(Service):
         self._executor = executor
         self._lease = store.lease.total_seconds()
         self._orphans = OrphanRecovery(self._lease)
+        self._claimed_at = 0.0
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
+        if (delay := self._claimed_at + BATCH_DELAY - time.monotonic()) > 0:
+            self._executor.wait_for_prefetched(delay)
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
@@ -135,7 +143,8 @@ class Dispatcher(Service):
             self._settle_individually(batch)
         finally:
             if request is not None:
-                self._planner.done(request, claims, now, time.monotonic())
+                self._claimed_at = time.monotonic()
+                self._planner.done(request, claims, now, self._claimed_at)
 
     def _settle_and_claim(self, batch: list[Attempt], request: ClaimRequest | None = None) -> Sequence[Claim]:
         """Run the statement, process its result and return the new claims."""

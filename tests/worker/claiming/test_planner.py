@@ -286,8 +286,8 @@ def test_failed_claim_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> Non
     assert planner.take(FREE, 3.0) == first
 
 
-@pytest.mark.parametrize(("running", "waiting", "want"), [(9, 0, 31), (10, 20, 10), (10, 21, None)])
-def test_busy_worker_refills_its_prefetched_jobs_in_batches(
+@pytest.mark.parametrize(("running", "waiting", "want"), [(9, 0, 31), (10, 29, 1), (10, 30, None)])
+def test_worker_claims_as_many_jobs_as_it_has_room_for(
     monkeypatch: pytest.MonkeyPatch, running: int, waiting: int, want: int | None
 ) -> None:
     simulation = Simulation(monkeypatch)
