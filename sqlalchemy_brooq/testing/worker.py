@@ -463,7 +463,7 @@ class _SingleJobPlanner(ClaimPlanner):
             return limited_request(topic, 1)
         return self._order.request(1)
 
-    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, _started: float, _finished: float) -> None:
+    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None) -> None:
         """End the turn, unless the request has left out topics that may have a job."""
         if request.limited is None:
             self._order.record(request, claims or ())

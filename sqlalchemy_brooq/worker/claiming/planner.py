@@ -19,16 +19,13 @@ from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics
 from sqlalchemy_brooq.worker.claiming.prefetch import LocalJob, Prefetch
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin, limited_request
 from sqlalchemy_brooq.worker.claiming.search import FOLLOW_UP_DELAY, Search, SearchSchedule
-from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
+from sqlalchemy_brooq.worker.claiming.timing import earliest, is_due
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, Backlog, ClaimRequest, JobStore, SearchResult, to_cursor
 
 STOP_TIMEOUT: Final = 1.0
 """Seconds that `ClaimPlanner.stop` waits for a claim in progress."""
 MAX_LIMITED_BATCH_SIZE: Final = 100
 """The maximum number of jobs in a claim for a limited topic, which keeps other workers waiting."""
-LIMITED_SHARE: Final = 0.2
-"""The share of the time that claims for limited topics may take while other topics have a backlog."""
-MAX_LIMITED_DELAY: Final = 2.0
 
 
 class Capacity(NamedTuple):
@@ -95,7 +92,6 @@ class ClaimPlanner:
         self._prefetch = prefetch
         self._searches = SearchSchedule(poll_interval)
         self._round_robin = RoundRobin()
-        self._limited_claims = TimeBudget(LIMITED_SHARE, MAX_LIMITED_DELAY)
         self._condition = threading.Condition()
         self._is_stopped = not topics
         self.claim_in_progress = False
@@ -130,10 +126,9 @@ class ClaimPlanner:
                 return None
             plan = self._plan(capacity, now)
             topic, limited_at = self._next_limited(plan, capacity)
-            if topic is not None and is_due(topic.due_at, now):
-                self._prefetch.end_streak()  # the topic needs a free slot, so it waits for every prefetched job
             if topic is not None and is_due(limited_at, now):
-                # Claim nothing else while the limited topic waits, or it might never get a slot.
+                # The topic needs a free slot. Claim nothing else while it waits, or it might never get one.
+                self._prefetch.end_streak()
                 request = self._request_limited(topic, capacity)
             elif plan.state is _State.READY:
                 request = self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
@@ -143,14 +138,12 @@ class ClaimPlanner:
             self.claim_in_progress = request is not None
             return request
 
-    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None, started: float, finished: float) -> None:
+    def done(self, request: ClaimRequest, claims: Sequence[Claim] | None) -> None:
         """Note that a claim has ended, and learn from its result.
 
         Args:
             request: The request returned by `take`.
             claims: The claimed jobs, already submitted to the executor; ``None`` if the statement failed.
-            started: When the statement was sent.
-            finished: When its result had been processed.
         """
         with self._condition:
             self.claim_in_progress = False
@@ -158,7 +151,6 @@ class ClaimPlanner:
             self._last_claim_was_limited = request.limited is not None
             if request.limited is not None:
                 self._limited.end_claim(request.limited.name, again=claims is None or len(claims) >= request.want)
-                self._limited_claims.spend(finished - started, finished)
             elif claims is not None:
                 self._round_robin.record(request, claims)
                 self._has_unfilled_slots = len(claims) < self._slots_to_fill
@@ -234,12 +226,11 @@ class ClaimPlanner:
 
     def _next_limited(self, plan: _Plan, capacity: Capacity) -> tuple[LimitedTopic | None, float | None]:
         """Return the limited topic to claim next, and when. Its claims alternate with those for the backlogs."""
-        has_backlog = plan.state is not _State.IDLE
-        if has_backlog and self._last_claim_was_limited:
+        if plan.state is not _State.IDLE and self._last_claim_was_limited:
             return None, None
         for topic, due_at in self._limited.requested():
             if capacity.room_for_limited(topic) > 0:
-                return topic, max(due_at, self._limited_claims.allowed_at) if has_backlog else due_at
+                return topic, due_at
         return None, None
 
     def _request_limited(self, topic: LimitedTopic, capacity: Capacity) -> ClaimRequest | None:

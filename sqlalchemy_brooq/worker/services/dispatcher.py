@@ -94,7 +94,7 @@ class Dispatcher(Service):
         self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
         request = self._planner.take(self._executor.capacity(), now)
         if batch or request:
-            self._dispatch(batch, request, now)
+            self._dispatch(batch, request)
         self._tracker.reporter.flush()
         return self._next_delay(time.monotonic())
 
@@ -132,7 +132,7 @@ class Dispatcher(Service):
         claim_delay = self._planner.next_delay(self._executor.capacity(), now)
         return claim_delay if settle_delay is None else min(claim_delay, settle_delay)
 
-    def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None, now: float) -> None:
+    def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None) -> None:
         claims = None
         try:
             if batch and request and _must_settle_first(batch, request):
@@ -144,7 +144,7 @@ class Dispatcher(Service):
         finally:
             if request is not None:
                 self._claimed_at = time.monotonic()
-                self._planner.done(request, claims, now, self._claimed_at)
+                self._planner.done(request, claims)
 
     def _settle_and_claim(self, batch: list[Attempt], request: ClaimRequest | None = None) -> Sequence[Claim]:
         """Run the statement, process its result and return the new claims."""

@@ -1,6 +1,6 @@
 """Scenarios that check the performance goals of single features: ``python -m tests.benchmark.features [NAME]...``.
 
-Each module in this package registers its scenarios with `scenario`; see ``tasks.py`` for an example.
+Each module in this package registers its scenarios with `scenario`; see ``producers.py`` for an example.
 """
 
 from __future__ import annotations

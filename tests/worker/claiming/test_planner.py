@@ -173,7 +173,7 @@ class Simulation:
                 planner.search(cast(Any, self), FREE, self.now)
             for planner in due:
                 if request := planner.take(FREE, self.now):
-                    planner.done(request, self._claim(request), self.now, self.now)
+                    planner.done(request, self._claim(request))
             self.now += 0.001
 
     def request(self) -> ClaimRequest:
@@ -280,7 +280,7 @@ def test_failed_claim_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> Non
     simulation = Simulation(monkeypatch)
     (planner,), first = simulation.planners, simulation.request()
 
-    planner.done(first, None, 1.0, 1.0)
+    planner.done(first, None)
 
     assert first.want == 10
     assert planner.take(FREE, 3.0) == first
@@ -316,7 +316,7 @@ def test_urgent_backlog_does_not_starve_the_others_while_slots_are_free(urgent_j
         planner.search(store, FREE, now)
         request = planner.take(FREE, now)
         assert request is not None
-        planner.done(request, [make_claim(1, "t")] * urgent_jobs, now, now + 0.5)
+        planner.done(request, [make_claim(1, "t")] * urgent_jobs)
         asked.append(request.branches[0].backlog)
 
     assert asked == [urgent, other]
@@ -335,7 +335,7 @@ def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> No
     thread.start()
     eventually(lambda: planner._is_stopped)
     assert not stopped.wait(0.05)
-    planner.done(request, None, 1.0, 1.0)
+    planner.done(request, None)
     assert stopped.wait(WAIT_TIMEOUT)
     thread.join()
     assert planner.take(FREE, 9.0) is None
