@@ -39,7 +39,9 @@ REVISIONS: Final = ("brooq0001", "brooq0002", "brooq0003")
 VERSIONS: Final = "sqlalchemy_brooq:migrations/versions"
 """The alembic version location of the revisions of version 0.1.0."""
 FOREIGN_TABLE_ADVICE: Final = (
-    'use another schema or rename that table and its constraint job_pkey (see "Use another schema" in the docs)'
+    "use another schema or rename that table and its constraint job_pkey. For another schema, run `CREATE SCHEMA "
+    'queue`, call brooq.set_schema("queue") in your application, then set brooq_schema = queue and run '
+    "`alembic upgrade head`, or run `brooq-worker migrate` with `--schema queue`"
 )
 
 Part = tuple[str, str]
@@ -109,8 +111,9 @@ class SchemaState:
             case SchemaStatus.FOREIGN:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
-                    f"{self.found} (its comment names no revision): {FOREIGN_TABLE_ADVICE}; if a restore or Citus "
-                    f"dropped the comment, run `COMMENT ON TABLE {name} IS '{TABLE_COMMENT}'` instead"
+                    f"{self.found} (its comment names no revision); this version needs revision {REVISION}: "
+                    "use another schema, with --schema or brooq.set_schema(), or rename that table; if a restore or "
+                    f"Citus dropped the comment, run `COMMENT ON TABLE {name} IS '{TABLE_COMMENT}'` instead"
                 )
             case SchemaStatus.OLDER:
                 return f"{self.found}; this version needs {REVISION}: {upgrade}"

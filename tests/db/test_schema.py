@@ -203,9 +203,7 @@ def test_unrelated_relation_is_foreign(empty_engine: Engine, statement: str) -> 
         with pytest.raises(SchemaMismatch) as raised:
             check_schema(connection)
 
-    (line,) = str(raised.value).splitlines()
-    assert "does not belong to sqlalchemy-brooq" in line
-    assert "use another schema" in line
+    assert_one_line(raised.value, "does not belong to sqlalchemy-brooq", REVISION)
 
 
 @pytest.mark.parametrize("schema_name", [None, "public"])
