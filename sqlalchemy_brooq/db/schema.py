@@ -111,9 +111,10 @@ class SchemaState:
             case SchemaStatus.FOREIGN:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
-                    f"{self.found} (its comment names no revision); this version needs revision {REVISION}: "
-                    "use another schema, with --schema or brooq.set_schema(), or rename that table; if a restore or "
-                    f"Citus dropped the comment, run `COMMENT ON TABLE {name} IS '{TABLE_COMMENT}'` instead"
+                    f"{self.found} (its comment names no revision); this version needs revision {REVISION}: if the "
+                    "queue is in another schema, pass --schema or call brooq.set_schema(); if a restore or Citus "
+                    f"dropped the comment, run `COMMENT ON TABLE {name} IS '{TABLE_COMMENT}'`; "
+                    f"otherwise, {FOREIGN_TABLE_ADVICE}"
                 )
             case SchemaStatus.OLDER:
                 return f"{self.found}; this version needs {REVISION}: {upgrade}"
