@@ -13,8 +13,10 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+from unittest.mock import patch
 
 from sqlalchemy import make_url
 from sqlalchemy.exc import OperationalError
@@ -26,13 +28,25 @@ from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.runtime.group import QueueGroup
 from sqlalchemy_brooq.runtime.signals import StopSignals
+from sqlalchemy_brooq.worker.claiming.prefetch import MAX_WAIT, Prefetch
 from sqlalchemy_brooq.worker.services.autostop import RunOptions
-from tests.chaos.workload import POOLS, EngineKind, build_queue
+from sqlalchemy_brooq.worker.store import Backlog
+from tests.chaos.workflows import QUICK_TOPIC
+from tests.chaos.workload import POOLS, SLOTS, EngineKind, build_queue
 from tests.support.host import host_process
 
 RESTART_DELAY: Final = 0.2
 
 log = logging.getLogger("tests.chaos")
+
+
+class BurstPrefetch(Prefetch):
+    """Always prefetches the bursts of quick jobs. In this mixed workload, a worker would rarely earn that by itself."""
+
+    max_wait = MAX_WAIT
+
+    def plan(self, backlogs: Sequence[Backlog], *_: object) -> tuple[Sequence[Backlog], int]:
+        return (backlogs[:1], 3 * SLOTS) if backlogs[0].topic == QUICK_TOPIC else (backlogs, 0)
 
 
 def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identity: Path, log_path: Path) -> None:
@@ -45,6 +59,8 @@ def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identit
     logging.getLogger("sqlalchemy_brooq.worker").addFilter(lambda record: not record.getMessage().startswith("JobDone"))
     # Revoked leases count as requeues, so an unlucky job would otherwise wait for minutes after its next expired lease.
     leases_sql.MAX_REQUEUE_DELAY = 8  # type: ignore[misc]
+    if kind == "sync":
+        patch("sqlalchemy_brooq.worker.worker.create_prefetch", return_value=BurstPrefetch()).start()
     queue = build_queue(make_url(url).update_query_dict({"application_name": str(os.getpid())}), kind, seconds, version)
 
     def write_identity() -> None:
