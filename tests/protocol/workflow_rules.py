@@ -10,6 +10,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from functools import partial
 from typing import Any, Final
+from unittest.mock import patch
 from uuid import UUID
 
 from hypothesis import strategies as st
@@ -314,7 +315,8 @@ class WorkflowModel(QueueModel):
         self.dispatch(index, hint=True)
         running = worker.executor.running()
         waiting = [attempt for attempt in worker.known().values() if not attempt.outcome and attempt not in running]
-        worker.executor.return_overdue(math.inf)
+        with patch.object(worker.executor.prefetch, "max_wait", 0.0):
+            worker.executor.return_overdue(math.inf)
         for attempt in waiting:
             assert attempt.outcome
             assert replace(attempt.outcome, returned=False) == RELEASED
