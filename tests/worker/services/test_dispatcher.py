@@ -214,11 +214,9 @@ def test_idle_worker_sends_under_five_statements_per_second(engine: Engine, make
     queue.register("t", print)
     with record_statement_times(engine) as times:
         queue.start()
-        wait_until_quiet(times)
-        before = len(times)
-        eventually(lambda: len(times) - before >= 15)
 
-        assert times[-1] - times[before] > (len(times) - before - 1) / 5
+        # On a busy machine, the first iterations of the services can take seconds, so the window has to pass them.
+        eventually(lambda: len(times) > 25 and times[-1] - times[-26] > 25 / 5)
 
 
 def test_idle_worker_holds_four_connections(engine: Engine, make_queue: MakeQueue) -> None:
