@@ -156,10 +156,19 @@ def test_slot_of_dead_worker_returns_with_its_lease(engine: Engine, start: Start
 
 @pytest.mark.parametrize(("option", "pending"), [("global_concurrency", 0), ("local_concurrency", 1)])
 @pytest.mark.slow
-def test_canceled_handler_only_counts_locally(engine: Engine, start: Start, option: str, pending: int) -> None:
-    first, _ = add_jobs(engine, brooq.Job("t", "block"), brooq.Job("t"))
-    queue = start({option: 1}, poll_interval="20ms")
-    eventually(lambda: getattr(queue.health(), "busy", 0))
+def test_canceled_handler_only_counts_locally(
+    engine: Engine, start: Start, release: threading.Event, option: str, pending: int
+) -> None:
+    started = threading.Event()
+
+    def block(_claim: brooq.Claim) -> None:
+        if not started.is_set():
+            started.set()
+            release.wait(WAIT_TIMEOUT)
+
+    first, _ = add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
+    start({option: 1}, block, poll_interval="20ms")
+    assert started.wait(WAIT_TIMEOUT)  # a job that is canceled before its handler starts frees its slot
 
     with engine.begin() as connection:
         brooq.cancel(connection, first)
