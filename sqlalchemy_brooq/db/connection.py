@@ -33,7 +33,12 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, may_connect_later, standard_errors
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
-from sqlalchemy_brooq.db.sql.common import CLIENT_CHECK_INTERVAL, MARK_VARIABLE, limit_statements
+from sqlalchemy_brooq.db.sql.common import (
+    CLIENT_CHECK_INTERVAL,
+    MARK_VARIABLE,
+    check_client_in_session,
+    limit_statements,
+)
 from sqlalchemy_brooq.util.compat import has_application_listener, invalidate_pool, socket_of, wrap_connection
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
@@ -46,7 +51,9 @@ MAX_RECONNECT_DELAY: Final = 2.0
 PING_AFTER: Final = 0.25
 """Seconds since its last checkout after which a pooled connection is pinged. A busy worker never pings."""
 CHECKS_CLIENT: Final = "brooq_checks_client"
-"""The key in a connection's ``info`` that says whether its server can make these checks."""
+"""The key in a connection's ``info`` that says whether its server can check that the client is connected."""
+_ENDS_WITH_CLIENT: Final = "brooq_ends_with_client"
+"""The key in a connection's ``info`` that holds the result of `end_session_with_client`."""
 IS_SIMULATED: Final = "brooq_is_simulated"
 """The key in a connection's ``info`` that is set if its transactions are savepoints of the test helpers."""
 DUPLICATES: Final = "brooq_duplicates"
@@ -393,7 +400,8 @@ def _check_out(engine: Engine) -> Connection:
             invalidate_pool(connection)
             connection.close()
             connection = _connect(engine)
-        if isinstance(engine.pool, QueuePool) or type(engine.pool) is NullPool:  # other pools share their connections
+        is_exclusive = isinstance(engine.pool, QueuePool) or type(engine.pool) is NullPool  # other pools share theirs
+        if is_exclusive and not is_idle(connection.connection.driver_connection):
             # A pool listener that runs SET leaves a transaction open, in which the isolation level cannot be changed.
             connection.connection.commit()
     except BaseException:
@@ -432,6 +440,37 @@ def end_with_client(connection: Connection) -> None:
             cursor.execute("ROLLBACK TO SAVEPOINT brooq_client_check")
             connection.info[CHECKS_CLIENT] = False
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
+
+
+def end_session_with_client(connection: Connection, guard: Guard) -> bool:
+    """Like `end_with_client`, but for all later transactions of the idle *connection*. Return whether that applies.
+
+    It does not if the setting could reach other clients of a pooler, replace one of the application, or be reset by a
+    listener of the pool. Only the first call for a pooled connection contacts the server, within *guard*.
+    """
+    pool = connection.engine.pool
+    if not isinstance(pool, QueuePool):
+        return False
+    if any(has_application_listener(pool, name) for name in ("checkout", "checkin", "reset")):
+        return False
+    if _ENDS_WITH_CLIENT not in connection.info:
+        driver: Any = connection.connection.driver_connection
+        parameters = {"pid": _reported_pid(driver), "interval": CLIENT_CHECK_INTERVAL - 1}  # not the MARK_INTERVAL
+        try:
+            with _guarding(driver, guard), standard_errors(connection.dialect), connection.begin():
+                is_set = connection.scalar(check_client_in_session(), parameters) is not None
+        except DBAPIError as error:
+            if error.connection_invalidated:
+                raise
+            is_set = False  # the server cannot check its clients
+        connection.info[_ENDS_WITH_CLIENT] = is_set
+    return bool(connection.info[_ENDS_WITH_CLIENT])
+
+
+def _reported_pid(driver_connection: Any) -> int | None:
+    if hasattr(driver_connection, "get_server_pid"):  # asyncpg
+        return int(driver_connection.get_server_pid())
+    return getattr(getattr(driver_connection, "info", None), "backend_pid", None)
 
 
 def mark_transaction(connection: Connection) -> bool:
@@ -552,6 +591,13 @@ def short_transaction(engine: Engine, guard: Guard | None = None) -> Iterator[Co
         except DBAPIError as error:
             connection.invalidate(error)
             raise
+
+
+def is_idle(driver_connection: Any) -> bool:
+    """Return whether the driver reports that no transaction is open."""
+    if hasattr(driver_connection, "is_in_transaction"):  # asyncpg
+        return not driver_connection.is_in_transaction()
+    return getattr(getattr(driver_connection, "info", None), "transaction_status", None) == 0  # PQTRANS_IDLE
 
 
 def is_autocommit(connection: Connection) -> bool:

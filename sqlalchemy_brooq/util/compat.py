@@ -118,7 +118,7 @@ def get_listeners(target: Session | Engine | Pool | Dialect, name: str) -> list[
     return list(getattr(target.dispatch, name))
 
 
-def has_application_listener(target: Session | Engine, name: str) -> bool:
+def has_application_listener(target: Session | Engine | Pool, name: str) -> bool:
     """Return whether the event *name* of *target* has a listener that this library did not define."""
     for listener in getattr(target.dispatch, name):  # noqa: SIM110 - any() is slower, and this runs for each added job
         if not is_defined_in(listener, "sqlalchemy_brooq."):

@@ -63,6 +63,7 @@ SETTLE_STATEMENTS: Final = (
     REQUEUE_FOR_NEXT_BATCH,
 )
 CLAIM: Final = claim_sql.claim()
+CLAIM_UNLESS_OVERRIDDEN: Final = claim_sql.claim_unless_overridden()
 SETTLE_AND_CLAIM: Final = claim_sql.settle_and_claim()
 SETTLE_DONE_AND_CLAIM: Final = claim_sql.settle_and_claim(only_done=True)
 CANDIDATES: Final = claim_sql.candidates()
@@ -132,6 +133,8 @@ class ClaimRequest(NamedTuple):
     branches: Sequence[Branch]
     limited: TopicLimits | None = None
     """The only topic of the request, if it has limits."""
+    without_search: bool = False
+    """Whether no search has just read the overrides. The request then gets no jobs of a topic that has one."""
 
 
 class SearchResult(NamedTuple):
@@ -242,7 +245,7 @@ class JobStore:
         """Write outcomes and claim jobs in one statement. Either part is optional.
 
         A request whose topic needs a lock takes several statements, and cannot be combined with *settlements*.
-        No request can be combined with a hold, which it would not see.
+        Nor can one that is `without_search`. No request can be combined with a hold, which it would not see.
 
         Raises:
             BatchRejected: One of *settlements* cannot be written. Nothing was changed.
@@ -392,7 +395,10 @@ class JobStore:
     def _settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if request and request.limited and request.limited.needs_lock:
             return self._claim_limited(request.limited, request.want, self._claim_selected)
-        statement, parameters = _prepare_settle(settlements, claim=request is not None) if settlements else (CLAIM, {})
+        if settlements:
+            statement, parameters = _prepare_settle(settlements, claim=request is not None)
+        else:
+            statement, parameters = CLAIM_UNLESS_OVERRIDDEN if request and request.without_search else CLAIM, {}
         if request is not None:
             parameters |= {"lease": self.lease, "want": request.want, **request_parameters(request)}
         rows = self.execute(statement, worker=self._worker, **parameters)

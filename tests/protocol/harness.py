@@ -29,7 +29,7 @@ from sqlalchemy_brooq.worker.execution import steps
 from sqlalchemy_brooq.worker.services import dispatcher, leases
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
-from tests.protocol.workers import RecordingReporter, SteppedExecutor, SteppedWorker
+from tests.protocol.workers import ITERATION_SECONDS, RecordingReporter, SteppedExecutor, SteppedWorker
 
 CHANGE_LOG_DDL: Final = """
 CREATE TABLE probe (job_id uuid, claimed_at timestamptz);
@@ -110,6 +110,7 @@ class Harness:
         monkeypatch.setattr(planner, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(TimeBudget, "spend", lambda *_: None)  # real durations mean nothing on these clocks
         monkeypatch.setattr(search, "COOLDOWN", 0.0)
+        monkeypatch.setattr(search, "MAX_RESULT_AGE", ITERATION_SECONDS / 2)  # a claim always follows a search
         monkeypatch.setattr(dispatcher, "BATCH_DELAY", 0.0)
         monkeypatch.setattr(keyrotation, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))

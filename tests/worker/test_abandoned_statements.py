@@ -128,8 +128,42 @@ def test_retry_gets_the_locks_of_a_timed_out_query(make_queue: MakeQueue, direct
         eventually(all_settled(direct))
 
     assert job_row(direct, job_id)["state"] == "done"
+    is_pooled = application.url != direct.url
     with application.connect() as connection:
-        assert tuple(connection.execute(text(SETTINGS)).one()) == ("0", "0", "0")
+        assert tuple(connection.execute(text(SETTINGS)).one()) == ("0", "0" if is_pooled else "250ms", "0")
+
+
+@pytest.mark.parametrize("setup", ["plain", "own setting", "reset listener", "reset by a task", "failed task"])
+def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engine, setup: str) -> None:
+    options = "-c client_connection_check_interval=1h" if setup == "own setting" else ""
+    application = create_engine(engine.url, pool_size=1, max_overflow=0, connect_args={"options": options})
+    queue = make_queue(application, workers=1, max_attempts=1)
+    intervals = []
+
+    def reset(driver: Any, *_: Any) -> None:
+        driver.rollback()
+        driver.execute("RESET ALL")
+        driver.commit()
+
+    @queue.task(transactional=True)
+    def work(session: Session) -> None:
+        intervals.append(session.execute(text(SETTINGS)).one()[1])
+        if setup == "reset by a task":
+            session.execute(text("RESET ALL"))
+        if setup == "failed task":
+            raise ValueError
+
+    if setup == "reset listener":
+        event.listen(application, "reset", reset)
+    add_jobs(engine, work.job(), work.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    assert [interval in ("250ms", "251ms") for interval in intervals] == [True, True]
+    if setup == "own setting":
+        with application.connect() as connection:
+            assert connection.execute(text(SETTINGS)).one()[1] == "1h"
+    application.dispose()
 
 
 @pytest.mark.slow

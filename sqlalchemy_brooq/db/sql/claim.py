@@ -180,6 +180,12 @@ def claim(picked: AnySelect | None = None) -> Executable:
     return select(*claimed.c).order_by(*execution_order(claimed))
 
 
+def claim_unless_overridden() -> Executable:
+    """Like `claim`, but claim nothing if one of the topics has an override."""
+    overrides = overrides_array(bindparam("branch_topic", type_=TOPIC_ARRAY))
+    return claim(candidates().where(overrides.is_(None)))
+
+
 def claim_one(*, ready: bool) -> Executable:
     """Like `claim`, for the waiting job ``job_id``. If *ready*, a scheduled, paused or held job is not claimed."""
     is_due = and_(JOB.c.available_at <= func.now(), not_paused_or_held(JOB.c.topic))

@@ -49,10 +49,10 @@ CLIENT_CHECK_INTERVAL: Final = 251
 MARK_INTERVAL: Final = f"{CLIENT_CHECK_INTERVAL}ms"
 """The value of ``client_connection_check_interval`` that marks an attempt's transaction; see `has_mark`.
 
-That transaction sets the interval anyway, and loses the setting when it ends. A separate mark would cost a round trip:
-``SET LOCAL`` takes one variable, not every driver can send two statements at once, and after a query with
-``set_config()`` a handler could not begin with ``SET TRANSACTION``. The interval is not a round number, so that a
-server's own setting is not mistaken for the mark.
+Behind a pooler, that transaction sets the interval anyway, and loses the setting when it ends. A separate mark would
+cost a round trip: ``SET LOCAL`` takes one variable, not every driver can send two statements at once, and after a query
+with ``set_config()`` a handler could not begin with ``SET TRANSACTION``. The interval is not a round number, so that
+the setting of a server or a session is not mistaken for the mark.
 """
 MARK_VARIABLE: Final = "brooq.marked"
 """The variable that marks an attempt's transaction instead, on a server that cannot check its clients."""
@@ -428,6 +428,19 @@ def limit_statements(*, local: bool) -> Executable:
     }
     values = {name: cast(bindparam(parameter, type_=Integer), Text) for name, parameter in parameters.items()}
     return select(*(func.set_config(name, value, local) for name, value in values.items()))
+
+
+@cache
+def check_client_in_session() -> Executable:
+    """Set ``client_connection_check_interval`` for the session, if it is off. Returns a row if it was set.
+
+    Parameters: ``interval`` in milliseconds, and ``pid``, the process ID that was reported at login. A pooler makes
+    that up, so nothing is set behind one.
+    """
+    name = "client_connection_check_interval"
+    is_direct = func.pg_backend_pid() == bindparam("pid", type_=BigInteger)
+    setting = func.set_config(name, cast(bindparam("interval", type_=Integer), Text), False)
+    return select(setting).where(is_direct, func.current_setting(name) == "0")
 
 
 def set_statement_timeout() -> Executable:

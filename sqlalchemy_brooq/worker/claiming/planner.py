@@ -56,6 +56,8 @@ class Capacity(NamedTuple):
 class _State(Enum):
     IDLE = auto()
     """No backlog is known. The worker searches after a notification or a poll interval."""
+    NOTIFIED = auto()
+    """Like `IDLE`, but a notification has named the one topic with new jobs. The worker claims without a search."""
     FULL = auto()
     """There is a backlog, but no room. The worker waits for a job to finish."""
     READY = auto()
@@ -133,6 +135,9 @@ class ClaimPlanner:
             elif plan.state is _State.READY:
                 request = self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
                 self._slots_to_fill = min(capacity.room(), plan.want)
+            elif plan.state is _State.NOTIFIED:
+                (notified,) = self._searches.consume_notifications()
+                request = RoundRobin([notified]).request(plan.want)._replace(without_search=True)
             else:
                 request = None
             self.claim_in_progress = request is not None
@@ -151,6 +156,11 @@ class ClaimPlanner:
             self._last_claim_was_limited = request.limited is not None
             if request.limited is not None:
                 self._limited.end_claim(request.limited.name, again=claims is None or len(claims) >= request.want)
+            elif request.without_search:
+                if claims is None or len(claims) >= request.want:
+                    self._searches.search_now()
+                elif not claims:
+                    self._searches.count_miss(time.monotonic())
             elif claims is not None:
                 self._round_robin.record(request, claims)
                 self._has_unfilled_slots = len(claims) < self._slots_to_fill
@@ -166,7 +176,7 @@ class ClaimPlanner:
             _, limited_at = self._next_limited(plan, capacity)
             if is_due(limited_at, now) and not capacity.room():
                 plan = _Plan(_State.FULL)  # the limited topic waits for a slot, and nothing is prefetched meanwhile
-            if plan.state is _State.READY:
+            if plan.state in (_State.READY, _State.NOTIFIED):
                 return 0.0
             due_at = earliest(self._search_at(plan), self._limited.check_at, limited_at if capacity.room() else None)
         return self.poll_interval if due_at is None else max(0.0, min(due_at - now, self.poll_interval))
@@ -207,6 +217,8 @@ class ClaimPlanner:
     def _plan(self, capacity: Capacity, now: float) -> _Plan:
         available = self._round_robin.backlogs(capacity.unavailable)
         if not available:
+            if self._can_skip_search(capacity):
+                return _Plan(_State.NOTIFIED, min(capacity.room(), MAX_BATCH_SIZE))
             return _Plan(_State.IDLE)
         backlogs, prefetch = self._prefetch.plan(available, capacity.running, now)
         want = min(capacity.room(prefetch), MAX_BATCH_SIZE)
@@ -214,8 +226,17 @@ class ClaimPlanner:
             return _Plan(_State.FULL)
         return _Plan(_State.READY, want, backlogs, equal_shares=prefetch > 0 and self._prefetch.equal_shares)
 
+    def _can_skip_search(self, capacity: Capacity) -> bool:
+        topic = self._searches.single_topic
+        if topic is None or topic in self._limited or topic in capacity.unavailable:
+            return False
+        # The last free slot goes to the most urgent job of any topic, which only a search can find.
+        return capacity.room() > 1
+
     def _search_at(self, plan: _Plan) -> float | None:
         searches = self._searches
+        if plan.state is _State.NOTIFIED:
+            return None
         if plan.state is _State.IDLE:
             return earliest(searches.due_while_idle, searches.due_for_overrides if self._limited.has_work() else None)
         # Slots that a claim has left free go to the other backlogs first. If each search found another urgent job, or

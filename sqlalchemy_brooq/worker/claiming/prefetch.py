@@ -7,15 +7,17 @@ ordinary jobs, and starts over whenever something else happens. A lost bet then 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from itertools import takewhile
 from statistics import fmean
 from typing import Final, Literal, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.worker.store import Backlog
 
-TARGET_WAIT: Final = 0.04
-"""Seconds within which an automatically prefetched job is expected to start. Slower topics are not prefetched."""
+TARGET_WAIT: Final = 0.1
+"""Seconds within which the last automatically prefetched job is expected to start. Slower topics are not prefetched.
+
+A busy host makes a small job take tens of milliseconds, and a claim should still get several of them.
+"""
 MAX_WAIT: Final = 1.0
 """Seconds after which such a job is returned if it has not started."""
 STREAK_PER_JOB: Final = 8
@@ -64,7 +66,7 @@ class Prefetch:
     def plan(
         self, backlogs: Sequence[Backlog], _running: Collection[LocalJob], _now: float
     ) -> tuple[Sequence[Backlog], int]:
-        """Return the first of *backlogs* that one claim may serve, and how many jobs may then wait for a slot."""
+        """Return those of *backlogs* that one claim may serve, and how many jobs may then wait for a slot."""
         return backlogs, self.count
 
 
@@ -121,14 +123,18 @@ class AutoPrefetch(Prefetch):
     def plan(
         self, backlogs: Sequence[Backlog], running: Collection[LocalJob], now: float
     ) -> tuple[Sequence[Backlog], int]:
-        """Prefetch from the fast backlogs that are next in turn. A slow one gets its turn once a slot is free."""
+        """Prefetch from the fast backlogs, unless it is the turn of a slow or unknown one, which needs a free slot.
+
+        A backlog that is skipped keeps its place in the round robin, so its turn comes with the next claim.
+        """
         earned = min(self._streak // STREAK_PER_JOB, MAX_JOBS)
-        if not earned or any(each.claim.priority > backlogs[0].priority for each in running):
+        first = backlogs[0]
+        if not earned or not self._is_fast(first.topic) or any(job.claim.priority > first.priority for job in running):
             return backlogs, 0
-        peers = [backlog for backlog in backlogs if backlog.priority == backlogs[0].priority]
-        fast = list(takewhile(lambda backlog: self._is_fast(backlog.topic), peers))
+        peers = [backlog for backlog in backlogs if backlog.priority == first.priority]
+        fast = [backlog for backlog in peers if self._is_fast(backlog.topic)]
         free_slots = self._slots - len(running)
-        if not fast or (len(fast) < len(peers) and len(fast) < free_slots):
+        if len(fast) < min(len(peers), free_slots):
             return backlogs, 0
         finishing = sum(self._is_fast(each.claim.topic) and now - each.started_at < TARGET_WAIT for each in running)
         run_time = max(fmean([self._run_times[backlog.topic] for backlog in fast]), MIN_RUN_TIME)

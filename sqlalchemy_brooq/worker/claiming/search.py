@@ -24,7 +24,7 @@ COOLDOWN: Final = 0.25
 """Seconds for which a notification that brings no job delays the next one, so that a job costs a large fleet little."""
 MISS_BURST: Final = 3
 """How many such notifications may come in quick succession before any is delayed."""
-MAX_RESULT_AGE: Final = 0.1
+MAX_RESULT_AGE: Final = 0.25
 """Seconds for which claims rely on a search, and may overlook a more urgent job that came without a notification."""
 OVERRIDE_INTERVAL: Final = 1.0
 """The most seconds between two searches while jobs are ready, even if none can start. A search reads the overrides."""
@@ -61,6 +61,11 @@ class SearchSchedule:
         self._notified_topics: set[str] = set()
         self._follow_up_at: float | None = None
         self._cooldown_until: float | None = None
+        self.single_topic: str | None = None
+        """The topic of a single notification after a quiet period, for which a claim can replace the search.
+
+        Quiet means that no other search is pending, the previous notification has brought a job, and searches are full.
+        """
 
         self._full_searches = TimeBudget(SEARCH_SHARE, MAX_FULL_SEARCH_DELAY)
         self._since: datetime | None = None  # where a partial search starts
@@ -87,6 +92,9 @@ class SearchSchedule:
 
     def notify(self, topics: Collection[str], now: float) -> None:
         """Search now, and once more after `FOLLOW_UP_DELAY`. *topics* is empty if they are unknown."""
+        is_pending = earliest(self._notified_at, self._follow_up_at) is not None or self._poll_at <= now
+        is_quiet = not is_pending and self._cooldown_until is None and not self._was_partial
+        self.single_topic = next(iter(topics)) if is_quiet and len(topics) == 1 else None
         self._notified_at = earliest(self._notified_at, now)
         self._notified_topics.update(topics)
         self._follow_up_at = now + FOLLOW_UP_DELAY
@@ -95,11 +103,16 @@ class SearchSchedule:
         """Make the next search due immediately."""
         self._poll_at = 0.0
 
+    def consume_notifications(self) -> Collection[str]:
+        """Return the topics that were notified since the previous call. The second search for them stays due."""
+        topics = self._notified_topics
+        self._notified_at, self._notified_topics, self.single_topic = None, set(), None
+        return topics
+
     def begin(self, now: float) -> Search:
         """Start a search, which must end with `finish` or `fail`."""
         since = None if now >= self._full_searches.allowed_at else self._since
-        search = Search(now, since, self._notified_topics)
-        self._notified_at, self._notified_topics = None, set()
+        search = Search(now, since, self.consume_notifications())
         if is_due(self._follow_up_at, now):
             self._follow_up_at = None
         self._poll_at = now + _jittered(self._poll_interval)

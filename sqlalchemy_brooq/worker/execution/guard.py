@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, Executable, Transaction, TwoPhaseTransaction, event, select
+from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
@@ -17,6 +20,8 @@ from sqlalchemy_brooq.db.connection import (
     Guard,
     SocketHandle,
     check_out,
+    end_session_with_client,
+    is_idle,
     mark_transaction,
 )
 from sqlalchemy_brooq.db.errors import (
@@ -34,8 +39,12 @@ from sqlalchemy_brooq.util.compat import is_flushing
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
 
-_ON_BEGIN: Final = "_brooq_on_begin"
-"""The attribute of a guarded session that holds its ``after_begin`` callback."""
+_GUARD: Final = "_brooq_guard"
+"""The attribute of a guarded session that holds its `GuardedSession`."""
+_ROLLBACK_METHODS: Final = ("rollback", "close", "reset", "invalidate", "get_transaction")
+"""The methods of a session that lead to a rollback. Unlike a commit, it fires no session event beforehand."""
+_SINGLE_QUERY: Final = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|WITH)\b[^;]*", re.IGNORECASE)
+"""Matches SQL that can neither end a transaction nor begin a savepoint, whose rollback would undo a later mark."""
 _HAS_MARK: Final = select(has_mark())
 _MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
 _ENDED_MESSAGE: Final = f"the transaction was ended by SQL or the driver, and its writes may remain; {_MISUSE_MESSAGE}"
@@ -43,6 +52,8 @@ _OTHER_BIND_MESSAGE: Final = (
     "a write to a second bind (database {!r}) cannot commit atomically with the job;"
     " use a session_factory with twophase=True, or commit it in a separate session"
 )
+
+_by_connection: Final[dict[Connection, GuardedSession]] = {}
 
 
 class GuardedSession:
@@ -52,7 +63,10 @@ class GuardedSession:
 
     Before SQLAlchemy ends a transaction, a connection event fires, whose listener raises `TransactionMisused`. A commit
     or rollback through SQL text or the driver fires no such event, so it is detected afterwards: the transaction is
-    marked before its first statement, and must still have that mark when the outcome is written.
+    marked beforehand, and must still have that mark when the outcome is written.
+
+    The listeners slow down every statement, and the mark takes a round trip. Most handlers only run queries and need
+    neither, so both are added once the handler does something else.
     """
 
     connection: Connection
@@ -67,7 +81,9 @@ class GuardedSession:
         self._misuse: str | None = None
         self._misuse_repeats = False
         self._has_begun = False
+        self._ends_with_client = False
         self.is_marked = False
+        self._listeners: dict[str, Callable[..., None]] = {}
         self._other_binds: dict[Connection, _ReadOnlyBind] = {}
 
     def begin(self, watch_ping: Guard) -> None:
@@ -81,12 +97,14 @@ class GuardedSession:
             if isinstance(bind := self.session.get_bind(**arguments), Engine):
                 # The session then uses this connection whenever it needs one from that engine.
                 arguments["bind"] = self._checked_out = check_out(bind, watch_ping)
+                self._ends_with_client = end_session_with_client(self._checked_out, watch_ping)
         self.connection = self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED})
         self._driver_connection: Any = self.connection.connection.driver_connection
         self._socket = SocketHandle(self._driver_connection)
         self._loop = running_loop()
         self._session_transaction = self.session.get_transaction()
         self._transaction = self.connection.get_transaction()
+        _by_connection[self.connection] = self
 
     @contextlib.contextmanager
     def guard(self) -> Iterator[None]:
@@ -95,44 +113,50 @@ class GuardedSession:
         Raises:
             TransactionMisused: The code tried to end it, or suppressed an error that made it unusable.
         """
-        listeners: dict[str, Any] = {"before_cursor_execute": self._on_statement}
-        if isinstance(self._transaction, TwoPhaseTransaction):
-            listeners["prepare_twophase"] = listeners["commit_twophase"] = self._on_end
-            listeners["rollback_twophase"] = self._on_rollback
-        else:
-            listeners.update(commit=self._on_end, rollback=self._on_rollback)
-            vars(self.session)[_ON_BEGIN] = self._on_begin
-        vars(self.session)["connection"] = self._get_connection  # Session.connection() fires no event
-        vars(self.session)["begin"] = self._begin_again
-        for name, listener in listeners.items():
-            event.listen(self.connection, name, listener)
+        attributes = vars(self.session)
+        attributes[_GUARD] = self
+        attributes["connection"] = self._get_connection  # Session.connection() fires no event
+        attributes["begin"] = self._begin_again
+        for name in _ROLLBACK_METHODS:
+            attributes[name] = partial(self._call_with_listeners, name)
         try:
             yield
         except Exception as error:
             if self._misuse_repeats:  # the application may have suppressed TransactionMisused, and then failed
                 mark_misuse(error)
             raise
-        finally:
-            for name, listener in listeners.items():
-                event.remove(self.connection, name, listener)
         self._check_intact()
 
-    def open(self) -> None:
-        """Open and mark the transaction before its first statement, and check before later ones that it is still open.
+    def before_query(self, *, may_end_transaction: bool = False) -> None:
+        """Check that the transaction is still open, and mark it if necessary.
 
-        Opening it earlier would make a handler's other work count as time idle in a transaction. Once it is marked,
-        `abort` or the death of the process releases its locks even during a statement.
+        Marking it earlier would make a handler's other work count as time idle in a transaction. Unless the connection
+        already has that setting, the mark also makes the server notice `abort` or a killed process during a statement.
         """
-        if self._has_begun:
-            if _is_idle(self._driver_connection):
-                self._reject(_ENDED_MESSAGE)
+        if not is_idle(self._driver_connection):
+            self._has_begun = True
+        elif self._has_begun:
+            self._reject(_ENDED_MESSAGE)
+        if not self.is_marked and (may_end_transaction or not self._ends_with_client):
+            self._mark()
+
+    def add_listeners(self) -> None:
+        """Make the connection refuse to end the transaction, until `commit` or `close`."""
+        if self._listeners:
             return
-        try:
-            self.is_marked = mark_transaction(self.connection)
-        except BaseException:
-            self._state_unknown = True
-            raise
-        self._has_begun = self.is_marked or not _is_idle(self._driver_connection)
+        if isinstance(self._transaction, TwoPhaseTransaction):
+            self._listeners = dict.fromkeys(("prepare_twophase", "commit_twophase"), self._on_end)
+            self._listeners["rollback_twophase"] = self._on_rollback
+        else:
+            self._listeners = {"commit": self._on_end, "rollback": self._on_rollback}
+        for name, listener in self._listeners.items():
+            event.listen(self.connection, name, listener)
+
+    def add_bind(self, connection: Connection) -> None:
+        """Make a *connection* that has joined the session read-only, unless the transaction is a two-phase one."""
+        is_new = connection is not self.connection and connection not in self._other_binds
+        if is_new and not isinstance(self._transaction, TwoPhaseTransaction):
+            self._other_binds[connection] = _ReadOnlyBind(connection, self._reject)
 
     def check_not_ended(self) -> None:
         """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
@@ -140,7 +164,7 @@ class GuardedSession:
             return
         if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
             return
-        if _is_idle(self._driver_connection):
+        if is_idle(self._driver_connection):
             self._reject(_ENDED_MESSAGE)
         if self.is_marked and _query(self.connection, _HAS_MARK) is False:
             self._reject(f"{_ENDED_MESSAGE}. RESET ALL also causes this error: reset settings by name")
@@ -154,7 +178,7 @@ class GuardedSession:
     def commit(self) -> None:
         """Commit the transaction."""
         try:
-            self._release_other_binds()
+            self._stop_guarding()
             self.session.commit()
         except BaseException:
             self._state_unknown = True
@@ -162,11 +186,9 @@ class GuardedSession:
 
     def close(self) -> None:
         """Close the session. A connection that may still be in a transaction is discarded instead of pooled."""
-        for name in (_ON_BEGIN, "connection", "begin"):
-            vars(self.session).pop(name, None)
         expect_discard(self.session)  # the attempt reports why it has not committed
         try:
-            self._release_other_binds()
+            self._stop_guarding()
             if self._state_unknown:
                 self.session.invalidate()
             else:
@@ -195,16 +217,36 @@ class GuardedSession:
         elif self._socket is not None:
             self._socket.abort()
 
-    def _release_other_binds(self) -> None:
+    def _stop_guarding(self) -> None:
+        for name in (_GUARD, "connection", "begin", *_ROLLBACK_METHODS):
+            vars(self.session).pop(name, None)
+        if self._transaction is not None:
+            _by_connection.pop(self.connection, None)
+        while self._listeners:
+            event.remove(self.connection, *self._listeners.popitem())
         while self._other_binds:
             self._other_binds.popitem()[1].release()
 
+    def _mark(self) -> None:
+        try:
+            self.is_marked = mark_transaction(self.connection)
+        except BaseException as error:
+            if sqlstate(error) == IN_FAILED_TRANSACTION:
+                return  # this error would hide the earlier one
+            self._state_unknown = True
+            raise
+        self._has_begun |= self.is_marked
+
     def _get_connection(self, *args: Any, **kwargs: Any) -> Connection:
-        """Wrap ``Session.connection`` to `open` the transaction, because statements on the driver fire no event."""
-        connection = type(self.session).connection(self.session, *args, **kwargs)
-        if connection is self.connection and not self._has_begun:
-            self.open()
+        """Wrap ``Session.connection`` to mark the transaction, because statements on the driver fire no event."""
+        connection: Connection = self._call_with_listeners("connection", *args, **kwargs)
+        if connection is self.connection and not self.is_marked:
+            self.before_query(may_end_transaction=True)
         return connection
+
+    def _call_with_listeners(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
+        self.add_listeners()
+        return getattr(type(self.session), method)(self.session, *args, **kwargs)
 
     def _begin_again(self, nested: bool = False) -> SessionTransaction:
         """Wrap ``Session.begin`` to mark its error as a misuse. Without *nested*, it would fail in every attempt."""
@@ -217,7 +259,7 @@ class GuardedSession:
     def _check_intact(self) -> None:
         if self._misuse is not None:  # the application suppressed the error
             self._reject(self._misuse)
-        unchanged = self.session.get_transaction() is self._session_transaction
+        unchanged = type(self.session).get_transaction(self.session) is self._session_transaction  # not the wrapper
         if unchanged and not self.session.is_active:
             raise TransactionMisused("a flush failed and rolled back the transaction; use begin_nested() to recover")
         active = self._transaction is not None and self._transaction.is_active
@@ -235,13 +277,6 @@ class GuardedSession:
 
     def _on_end(self, *_: Any) -> None:
         self._reject(_MISUSE_MESSAGE)
-
-    def _on_statement(self, *_: Any) -> None:
-        self.open()
-
-    def _on_begin(self, connection: Connection) -> None:
-        if connection is not self.connection and connection not in self._other_binds:
-            self._other_binds[connection] = _ReadOnlyBind(connection, self._reject)
 
     def _reject(self, message: str, *, repeats: bool = True) -> None:
         self._state_unknown = True
@@ -267,7 +302,7 @@ class _ReadOnlyBind:
         # With the test helpers, this connection shares a transaction that already has writes.
         self._can_ask_server = connection.dialect.name == "postgresql" and not _query(connection, has_written())
         self._driver_connection = connection.connection.driver_connection
-        self._in_transaction = self._can_ask_server and not _is_idle(self._driver_connection)
+        self._in_transaction = self._can_ask_server and not is_idle(self._driver_connection)
         event.listen(connection, "commit", self._before_commit)
         event.listen(connection, "before_cursor_execute", self._before_statement)
         event.listen(connection, "after_cursor_execute", self._after_statement)
@@ -292,23 +327,31 @@ class _ReadOnlyBind:
 
     def _after_statement(self, _connection: Any, cursor: Any, *_: Any) -> None:
         changed_rows = cursor.description is None and cursor.rowcount > 0
-        has_ended = self._in_transaction and _is_idle(self._driver_connection)  # the server no longer knows of writes
+        has_ended = self._in_transaction and is_idle(self._driver_connection)  # the server no longer knows of writes
         if changed_rows or has_ended:
             self._reject(self.message)
 
 
-# The listener is on the Session class, because adding and removing a listener for each job is slow.
+# These listeners are on classes, because adding and removing listeners for each job is slow.
 @event.listens_for(Session, "after_begin")
 def _after_begin(session: Session, _transaction: Any, connection: Connection) -> None:
-    if on_begin := vars(session).get(_ON_BEGIN):
-        on_begin(connection)
+    if guarded := vars(session).get(_GUARD):
+        guarded.add_bind(connection)
 
 
-def _is_idle(driver_connection: Any) -> bool:
-    """Return whether the driver reports that no transaction is open."""
-    if hasattr(driver_connection, "is_in_transaction"):  # asyncpg
-        return not driver_connection.is_in_transaction()
-    return getattr(getattr(driver_connection, "info", None), "transaction_status", None) == 0  # PQTRANS_IDLE
+@event.listens_for(Session, "before_commit")
+def _before_commit(session: Session) -> None:
+    if guarded := vars(session).get(_GUARD):
+        guarded.add_listeners()
+
+
+@event.listens_for(PGDialect, "do_execute")
+@event.listens_for(PGDialect, "do_executemany")
+@event.listens_for(PGDialect, "do_execute_no_params")
+def _before_execute(_cursor: Any, statement: str, *arguments: Any) -> None:
+    context = arguments[-1]
+    if context is not None and (guarded := _by_connection.get(context.root_connection)):
+        guarded.before_query(may_end_transaction=not _SINGLE_QUERY.fullmatch(statement))
 
 
 def _query(connection: Connection, statement: Executable) -> Any:

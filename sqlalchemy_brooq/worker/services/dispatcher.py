@@ -33,7 +33,7 @@ from sqlalchemy_brooq.worker.store import (
 )
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
-BATCH_DELAY: Final = 0.03
+BATCH_DELAY: Final = 0.1
 """The most seconds from a claim to the next statement while prefetched jobs keep the slots busy.
 
 Otherwise jobs that take about as long as a statement would each be settled and replaced by a statement of their own.
@@ -294,7 +294,9 @@ def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
     A claim in the same statement would still count their jobs against a limit, and would miss holds and returned jobs.
     """
     needs_lock = request.limited is not None and request.limited.needs_lock
-    return needs_lock or any(outcome.hold or outcome.returned for outcome in map(outcome_of, batch))
+    if needs_lock or request.without_search:  # these have statements of their own
+        return True
+    return any(outcome.hold or outcome.returned for outcome in map(outcome_of, batch))
 
 
 def _simplify_outcome(attempt: Attempt) -> Outcome:

@@ -269,3 +269,18 @@ def test_frequent_changes_lose_no_job(engine: Engine, start: Start, caplog: pyte
 
     assert len(ran) == len(set(ran)) == 3_000
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_idle_worker_obeys_an_override_that_commits_with_the_jobs(engine: Engine, start: Start) -> None:
+    with capture_statements(engine) as statements:
+        start({}, workers=5)
+        eventually(lambda: sum(SEARCH in statement for statement in statements) >= 2)
+    await_statements(engine, "requeue_limit", 2)
+
+    execute(  # in plain SQL, so that the worker is notified only once
+        engine,
+        f"INSERT INTO job (topic, payload) SELECT 't', {BLOCK} FROM generate_series(1, 3);"
+        " INSERT INTO brooq_override VALUES ('t', NULL, 1); NOTIFY brooq, 't'",
+    )
+
+    assert eventually(lambda: count_by_state(engine).get("processing")) == 1

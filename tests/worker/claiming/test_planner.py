@@ -276,6 +276,42 @@ def test_job_of_short_transaction_does_not_wait_for_full_search(monkeypatch: pyt
     assert not simulation.ready
 
 
+def test_idle_worker_claims_without_a_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    simulation.run(0.1)
+    simulation.statements = 0
+
+    simulation.commit()
+    simulation.run(0.01)
+
+    assert (len(simulation.latencies), simulation.statements) == (1, 1)
+
+
+def test_claim_without_a_search_is_followed_by_the_remaining_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    simulation.run(0.1)
+
+    for _ in range(FREE.slots * 3):
+        simulation.commit()
+    simulation.run(0.01)
+
+    assert not simulation.ready
+
+
+@pytest.mark.parametrize(("topics", "slots"), [(["t", "u"], 10), (["t"], 1)])
+def test_search_decides_which_topic_is_more_urgent(
+    monkeypatch: pytest.MonkeyPatch, topics: list[str], slots: int
+) -> None:
+    simulation = Simulation(monkeypatch)
+    (planner,) = simulation.planners = [ClaimPlanner(["t", "u"], LimitedTopics(), Prefetch(), 1.0)]
+    simulation.run(0.1)
+
+    for topic in topics:
+        planner.notify([topic])
+
+    assert planner.take(FREE._replace(slots=slots), simulation.now) is None
+
+
 def test_failed_claim_is_requested_again(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
     (planner,), first = simulation.planners, simulation.request()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from itertools import pairwise
 from statistics import median
 from typing import Any, Final
@@ -120,6 +121,25 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     request = round_robin.request(count, backlogs, equal_shares=prefetch.equal_shares)
     assert count == MAX_JOBS
     assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
+
+
+@pytest.mark.parametrize("seconds", [0.005, 0.03], ids=["idle host", "busy host"])
+def test_unknown_topics_are_skipped_until_the_next_claim(seconds: float) -> None:
+    prefetch, round_robin = AutoPrefetch(SLOTS), RoundRobin()
+    known = ["a", "c", "d", "f", "g", "h"]
+    for topic in known * STREAK_PER_JOB:
+        with fake_claim(topic=topic) as claim:
+            prefetch.record(claim, seconds)
+    round_robin.update({Backlog(0, topic): START for topic in "abcdefgh"}, complete=True)
+
+    backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
+
+    assert ([backlog.topic for backlog in backlogs], count) == (known, 6)
+    with ExitStack() as stack:
+        claims = [stack.enter_context(fake_claim(topic=topic)) for topic in known]
+        round_robin.record(round_robin.request(count, backlogs, equal_shares=True), claims)
+    backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
+    assert ([backlog.topic for backlog in backlogs[:SLOTS]], count) == (["b", "e"], 0)
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, event, insert, select, text
@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import migrations, testing
+from sqlalchemy_brooq.db.sql.common import has_mark
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
 from tests.support.sync_async import MakeHarness
@@ -123,6 +124,54 @@ def test_transaction_ended_among_several_statements_is_reported(
     results = run(engine, make_queue, driver, rejected | {each: sql(each) for each in allowed})
 
     assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
+
+
+@all_drivers
+def test_only_a_handler_that_could_end_its_transaction_pays_for_the_mark(
+    engine: Engine, make_queue: MakeQueue, driver: str
+) -> None:
+    Note.metadata.create_all(engine)
+    marked = {}
+
+    def observe(session: Session) -> None:
+        marked[brooq.current_claim().payload] = session.scalar(select(has_mark()))
+
+    actions = {
+        "ORM": steps(lambda session: session.add(Note(n=1)), Session.flush),
+        "text": sql("select 1"),
+        "connection": steps(sql("SELECT 1"), lambda session: session.connection()),
+        "in a failed savepoint": swallowing(in_savepoint(steps(lambda s: s.connection(), divide_by_zero))),
+    }
+
+    results = run(engine, make_queue, driver, {name: steps(action, observe) for name, action in actions.items()})
+
+    assert results == dict.fromkeys(actions, "done")
+    assert marked == {"ORM": False, "text": False, "connection": True, "in a failed savepoint": True}
+
+
+def test_error_before_the_mark_is_the_one_reported(engine: Engine, make_queue: MakeQueue) -> None:
+    actions = {
+        "not sent": lambda session: session.execute(text("SELECT :value"), {"value": object()}),
+        "aborted": steps(swallowing(divide_by_zero), lambda session: session.connection(), raising(KeyError())),
+    }
+
+    assert run(engine, make_queue, "psycopg2", actions) == {"not sent": "ProgrammingError", "aborted": "KeyError"}
+
+
+def test_commit_is_refused_on_every_route(engine: Engine, make_queue: MakeQueue) -> None:
+    create_probe_table(engine)
+    endings: dict[str, Action] = {
+        "class": Session.commit,
+        "transaction": lambda session: cast("Any", session.get_transaction()).commit(),
+        "savepoint": steps(Session.begin_nested, lambda session: cast("Any", session.get_transaction()).commit()),
+        "rollback": steps(
+            lambda session: cast("Any", session.get_transaction()).rollback(), sql(INSERT), Session.commit
+        ),
+    }
+    actions = {name: steps(sql(INSERT), swallowing(ending)) for name, ending in endings.items()}
+
+    assert run(engine, make_queue, "psycopg", actions) == dict.fromkeys(actions, MISUSED)
+    assert count_rows(engine) == 0
 
 
 def test_ended_transaction_is_reported_without_client_checks(
