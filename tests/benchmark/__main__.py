@@ -9,8 +9,8 @@ import platform
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import closing, suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any, Final
 import click
 
 from tests.benchmark import charts, comparison, goals, soak, steady
+from tests.benchmark.applications import CORES
 from tests.benchmark.contestants import load_contestant
 from tests.benchmark.environments import InstallError
 from tests.benchmark.page import PAGE_PATH, RESULTS_PATH, SOAK_PATH, render_page
@@ -173,7 +174,7 @@ def _run(
     """Measure, saving after each result. A scenario of *previous* is kept until it has a new result."""
     kept = load_results(previous) if previous else []
     measured: list[Result] = []
-    with Server(url) as server:
+    with _limit_cores(), Server(url) as server:
         about = _describe_run((spec for plan in plans for spec in plan.contestants), server)
         if previous:
             about = previous["about"] | about
@@ -187,6 +188,17 @@ def _run(
         except KeyboardInterrupt:
             click.echo("Interrupted. The results are incomplete.", err=True)
     _print_report(_document(about, measured))
+
+
+@contextmanager
+def _limit_cores() -> Iterator[None]:
+    """Restrict this thread, and so the servers and workers that it starts, to the same `CORES`."""
+    available = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, sorted(available)[:CORES])
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, available)
 
 
 def _document(about: Mapping[str, str], results: Sequence[Result]) -> dict[str, Any]:
@@ -229,7 +241,7 @@ def _describe_run(specs: Iterable[str], server: Server) -> dict[str, str]:
             versions[contestant.name] = f"unavailable: {error}"
     return {
         "date": datetime.now(UTC).strftime("%Y-%m-%d"),
-        "machine": f"{os.cpu_count()} cores, {platform.system()} {platform.machine()}",
+        "machine": f"{len(os.sched_getaffinity(0))} cores, {platform.system()} {platform.machine()}",
         "Python": platform.python_version(),
         **versions,
         **{"PostgreSQL" if name == "server_version" else name: value for name, value in server.settings().items()},

@@ -9,16 +9,20 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final, cast
 from unittest.mock import patch
 
-from tests.benchmark.applications import REDIS_VARIABLE
+from sqlalchemy import make_url
+
+from tests.benchmark import proxy
+from tests.benchmark.applications import DATABASE_VARIABLE, REDIS_VARIABLE, ROUND_TRIP_MS
 from tests.benchmark.child import ROOT, run_task
 from tests.benchmark.contestants.applications import Application
 from tests.benchmark.server import Database
@@ -30,7 +34,8 @@ WARMUP_SHARE: Final = 0.1
 """The part of a backlog that is not timed, because processes and connections are still starting."""
 IDLE_SECONDS: Final = 1.0
 """Between the end of the backlog and the first job whose pickup is measured."""
-PICKUP_JOBS: Final = 60
+DEFAULT_PORT: Final = 5432
+PICKUP_JOBS: Final = 40
 PICKUP_INTERVAL: Final = 0.1
 
 
@@ -63,32 +68,42 @@ class Service:
             os.killpg(self.pid, signal.SIGKILL)
 
 
-def measure(trial: Trial, *, concurrent: bool) -> Metrics:
-    """Time the drain of a backlog. With default settings, then measure the idle worker's pickup."""
-    contestant = cast(Application, trial.contestant)
-    uses_redis = contestant.application.uses_redis
-    count = trial.scaled(contestant.application.jobs, minimum=200)
-    with ExitStack() as stack:
-        database = stack.enter_context(trial.database({} if uses_redis else {"ready": count}))
-        servers = [_postmaster(database)]
-        if uses_redis:
-            servers.append(stack.enter_context(_run_redis()).pid)
-            contestant.fill(database.url, count)
-        worker = Service(contestant.worker_command(concurrent=concurrent), contestant.variables(database.url))
-        stack.callback(worker.close)
+def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
+    """Time the drain of a backlog. With default settings, then measure the idle worker's pickup.
 
-        observer = database.connection.info.backend_pid
-        first = _wait_for_rows(database, worker, round(count * WARMUP_SHARE))
-        started, before = time.monotonic(), _cpu_seconds([worker.pid, *servers], observer)
-        _wait_for_rows(database, worker, count)
-        seconds, after = time.monotonic() - started, _cpu_seconds([worker.pid, *servers], observer)
+    If *remote*, the workers reach PostgreSQL and Redis through a proxy that delays each round trip.
+    """
+    contestant = cast(Application, trial.contestant)
+    application = contestant.application
+    count = trial.scaled(application.jobs, minimum=200)
+    with ExitStack() as stack:
+        database = stack.enter_context(trial.database({} if application.uses_redis else {"ready": count}))
+        servers = [_postmaster(database)]
+        urls = {DATABASE_VARIABLE: database.url}
+        if application.uses_redis:
+            servers.append(stack.enter_context(_run_redis()).pid)
+            urls[REDIS_VARIABLE] = os.environ[REDIS_VARIABLE]
+            contestant.fill(database.url, count)
+        if remote:
+            urls = {name: stack.enter_context(_run_proxy(url)) for name, url in urls.items()}
+        command, variables = contestant.worker_command(concurrent=concurrent), contestant.variables(database.url) | urls
+        commands = application.concurrent_commands if concurrent else 1
+        workers = [stack.enter_context(closing(Service(command, variables))) for _ in range(commands)]
+
+        observer, roots = database.connection.info.backend_pid, [*servers, *(worker.pid for worker in workers)]
+        first = _wait_for_rows(database, workers, round(count * WARMUP_SHARE))
+        started, before = time.monotonic(), _cpu_seconds(roots, observer)
+        _wait_for_rows(database, workers, count)
+        seconds, after = time.monotonic() - started, _cpu_seconds(roots, observer)
         if database.has_rows("SELECT FROM entry GROUP BY number HAVING count(*) > 1"):
             raise RuntimeError("a job ran twice")
 
         jobs = count - first
-        worker_ms, *server_ms = ((end - start) * 1000 / jobs for start, end in zip(before, after, strict=True))
-        metrics = {"jobs/s": jobs / seconds, "CPU ms/job": worker_ms + sum(server_ms), "in servers": sum(server_ms)}
-        return metrics if concurrent else metrics | _pickup(trial, database, worker)
+        cpu_ms = [(end - start) * 1000 / jobs for start, end in zip(before, after, strict=True)]
+        metrics = {"jobs/s": jobs / seconds, "CPU ms/job": sum(cpu_ms), "in servers": sum(cpu_ms[: len(servers)])}
+        if application.has_pickup and not concurrent:
+            metrics |= _pickup(trial, database, workers)
+        return metrics
 
 
 def redis_version() -> str:
@@ -98,7 +113,7 @@ def redis_version() -> str:
     return "".join(re.findall(r" v=(\S+)", output))
 
 
-def _pickup(trial: Trial, database: Database, worker: Service) -> Metrics:
+def _pickup(trial: Trial, database: Database, workers: Sequence[Service]) -> Metrics:
     count = trial.scaled(PICKUP_JOBS, minimum=5)
     database.execute("DELETE FROM entry")
     time.sleep(IDLE_SECONDS)
@@ -106,15 +121,16 @@ def _pickup(trial: Trial, database: Database, worker: Service) -> Metrics:
         task = EnqueueSingle(database.url, count, interval=PICKUP_INTERVAL, progress_path=enqueued.path)
         run_task(trial.contestant, task)
         enqueued_at = enqueued.timestamps()
-    _wait_for_rows(database, worker, count)
+    _wait_for_rows(database, workers, count)
     starts = database.connection.execute("SELECT number, started_at FROM entry")
     return percentiles([(started_at - enqueued_at[number]) * 1000 for number, started_at in starts])
 
 
-def _wait_for_rows(database: Database, worker: Service, count: int) -> int:
+def _wait_for_rows(database: Database, workers: Sequence[Service], count: int) -> int:
     deadline = time.monotonic() + DRAIN_TIMEOUT
     while (rows := int(database.connection.execute("SELECT count(*) FROM entry").fetchall()[0][0])) < count:
-        worker.check(deadline)
+        for worker in workers:
+            worker.check(deadline)
         time.sleep(POLL_INTERVAL)
     return rows
 
@@ -122,19 +138,39 @@ def _wait_for_rows(database: Database, worker: Service, count: int) -> int:
 @contextmanager
 def _run_redis() -> Iterator[Service]:
     """Run Redis on the loopback interface, with its default persistence: snapshots, but no append-only file."""
+    port = _unused_port()
+    with (
+        tempfile.TemporaryDirectory(prefix="brooq-bench-") as directory,
+        _run_server(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory], port) as redis,
+        patch.dict(os.environ, {REDIS_VARIABLE: f"redis://127.0.0.1:{port}/0"}),
+    ):
+        yield redis
+
+
+@contextmanager
+def _run_proxy(url: str) -> Iterator[str]:
+    """Yield a URL that leads to the same server as *url*, but with `ROUND_TRIP_MS` of latency."""
+    target, port = make_url(url), _unused_port()
+    address = target.query.get("host", target.host), target.query.get("port", target.port or DEFAULT_PORT)
+    arguments = port, *address, ROUND_TRIP_MS / 1000
+    proxied = target.set(host="127.0.0.1", port=port).difference_update_query(["host", "port"])
+    with _run_server([sys.executable, "-m", proxy.__name__, *map(str, arguments)], port):
+        yield proxied.render_as_string(hide_password=False)
+
+
+@contextmanager
+def _run_server(command: Sequence[str], port: int) -> Iterator[Service]:
+    with closing(Service(command, {})) as server:
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while not _is_listening(port):
+            server.check(deadline)
+            time.sleep(POLL_INTERVAL)
+        yield server
+
+
+def _unused_port() -> int:
     with socket.create_server(("127.0.0.1", 0)) as unused:
-        port = unused.getsockname()[1]
-    with tempfile.TemporaryDirectory(prefix="brooq-bench-") as directory:
-        redis = Service(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory], {})
-        try:
-            deadline = time.monotonic() + WAIT_TIMEOUT
-            while not _is_listening(port):
-                redis.check(deadline)
-                time.sleep(POLL_INTERVAL)
-            with patch.dict(os.environ, {REDIS_VARIABLE: f"redis://127.0.0.1:{port}/0"}):
-                yield redis
-        finally:
-            redis.close()
+        return int(unused.getsockname()[1])
 
 
 def _is_listening(port: int) -> bool:

@@ -75,11 +75,13 @@ def _bulk(contestant: str, metric: str = "jobs/s") -> Measurement:
 
 
 def _everyday_goals() -> Iterator[Goal]:
-    for case, label in (
-        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row"),
-        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads"),
+    for case, label, goal in (
+        ("add", "`session.add(Job)` and commit ÷ the same for an ordinary ORM row", None),
+        ("transactional", "transactional handler with one insert ÷ that ORM transaction alone, 8 threads", 0.4),
     ):
-        yield Goal(label, Measurement("everyday", case, THREADS, "ratio"))
+        yield Goal(label, Measurement("everyday", case, THREADS, "ratio"), goal=goal)
+    ours, theirs = (Measurement("pickup", "10 jobs/s", name, "p50 ms") for name in (ASYNC, PGQUEUER))
+    yield Goal("pickup p50 at 10 jobs/s ÷ pgqueuer on asyncpg", ours, theirs, goal=1.5, lower_is_better=True)
     built = _bulk(ASYNC, "jobs/s with construction")
     yield Goal("bulk enqueue, including `Job()` construction ÷ pgqueuer on asyncpg", built, _bulk(PGQUEUER), goal=0.8)
     for case, size in (("1,000 jobs/s", 1), ("1,000 jobs/s in batches", JOBS_PER_BATCH)):

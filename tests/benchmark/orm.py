@@ -81,7 +81,7 @@ def _drain_rate(engine: Engine, handler: Callable[..., Any], count: int, workers
     with Session(engine) as session, session.begin():
         session.execute(text("TRUNCATE job"))
         brooq.enqueue_many(session, map(_job, range(count)))
-    queue = brooq.Queue(engine, brooq.Config(workers=workers, prefetch=0))
+    queue = brooq.Queue(engine, brooq.Config(workers=workers))
     queue.register(TOPIC, handler, brooq.HandlerOptions(**options))
     with engine.execution_options(isolation_level="AUTOCOMMIT").connect() as connection, queue:
         started = time.perf_counter()

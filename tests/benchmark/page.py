@@ -9,7 +9,7 @@ from statistics import median
 from typing import Any, Final, NamedTuple
 
 from tests.benchmark import goals, soak
-from tests.benchmark.applications import CONCURRENCY
+from tests.benchmark.applications import CONCURRENCY, ROUND_TRIP_MS
 from tests.benchmark.contestants.applications import APPLICATIONS
 from tests.benchmark.contestants.peers import PEERS
 from tests.benchmark.report import (
@@ -17,6 +17,7 @@ from tests.benchmark.report import (
     format_errors,
     format_row,
     load_results,
+    summarize,
     values_of,
 )
 from tests.benchmark.runner import Result
@@ -35,17 +36,21 @@ class Column(NamedTuple):
     case: str
     metric: str = "jobs/s"
     digits: int = 0
+    shows_range: bool = False
 
     def cell(self, results: Sequence[Result], contestant: str) -> str:
         values = values_of(by_repetition(results, self.scenario, self.case, contestant), self.metric)
-        return f"{median(values):,.{self.digits}f}" if values else ""
+        return summarize(values if self.shows_range else [median(values)], self.digits) if values else ""
 
 
+DEPLOYED_COLUMNS: Final = {
+    "jobs/s": Column("application", f"{CONCURRENCY} at a time", shows_range=True),
+    "CPU per job, ms": Column("application", f"{CONCURRENCY} at a time", "CPU ms/job", 1),
+    f"servers {ROUND_TRIP_MS} ms away: jobs/s": Column("application", f"{ROUND_TRIP_MS} ms away", shows_range=True),
+}
 APPLICATION_COLUMNS: Final = {
-    "defaults: jobs/s": Column("application", "default settings"),
-    "defaults: CPU per job, ms": Column("application", "default settings", "CPU ms/job", 1),
-    f"{CONCURRENCY} at a time: jobs/s": Column("application", f"{CONCURRENCY} at a time"),
-    f"{CONCURRENCY} at a time: CPU per job, ms": Column("application", f"{CONCURRENCY} at a time", "CPU ms/job", 1),
+    "jobs/s": Column("application", "default settings", shows_range=True),
+    "CPU per job, ms": Column("application", "default settings", "CPU ms/job", 1),
     "pickup p50, ms": Column("application", "default settings", "p50 ms", 1),
     "pickup p95, ms": Column("application", "default settings", "p95 ms", 1),
 }
@@ -70,6 +75,7 @@ def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[s
     """Return *text* with its generated sections updated. Results may be missing."""
     results = load_results(document)
     sections: dict[str, Iterable[str]] = {
+        "deployed": _comparison_table(DEPLOYED_COLUMNS, results),
         "application": _comparison_table(APPLICATION_COLUMNS, results),
         "applications": _applications_table(document["about"]),
         "overview": _comparison_table(OVERVIEW_COLUMNS, results),
@@ -100,7 +106,10 @@ def _applications_table(about: Mapping[str, str]) -> Iterator[str]:
     yield "|---|---|---|---|---|"
     for spec in APPLICATIONS.values():
         version = about.get(spec.package, "-")
-        yield format_row([spec.label, version, spec.defaults, f"`{spec.concurrent_options}`", spec.guarantee])
+        options = f"`{spec.concurrent_options}`"
+        if spec.concurrent_commands > 1:
+            options = f"{spec.concurrent_commands} processes with {options}"
+        yield format_row([spec.label, version, spec.defaults, options, spec.guarantee])
 
 
 def _peers_table(about: Mapping[str, str]) -> Iterator[str]:

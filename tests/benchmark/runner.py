@@ -98,7 +98,7 @@ PUBLISHED_PLANS: Final = {
         Plan("flow", ("ours:async", FASTEST_PEER), 3),
         Plan("bulk", ("ours:async", "bare", *PEERS, "peers:awa"), 3, scale=0.5),
         Plan("single", ("ours:async", "bare", *PEERS), 3, scale=0.4),
-        Plan("pickup", ("ours:async", "bare", *PEERS), 1, scale=0.25),
+        Plan("pickup", ("ours:async", "bare", *PEERS), 3, scale=0.25),
         Plan("fleet", ("ours:async",), 1),
         Plan("idle", ("ours:command",), 1),
     )

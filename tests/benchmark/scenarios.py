@@ -11,7 +11,7 @@ from typing import Any, Final
 from sqlalchemy import Engine, create_engine
 
 from tests.benchmark import comparison, orm
-from tests.benchmark.applications import CONCURRENCY, TASKS
+from tests.benchmark.applications import CONCURRENCY, ROUND_TRIP_MS, TASKS
 from tests.benchmark.command import resident_mb, run_worker
 from tests.benchmark.contestants import Kind
 from tests.benchmark.tasks import JOBS_PER_BATCH, EnqueueBulk, EnqueueSingle
@@ -63,10 +63,14 @@ def scenario(title: str, **fields: Any) -> Callable[[Measure], Measure]:
     f"An application with {TASKS} tasks, each job with one ORM transaction",
     kinds={"application"},
     metrics={"jobs/s": 0, "CPU ms/job": 2, "in servers": 2, "p50 ms": 1, "p95 ms": 1},
-    cases=[Case("default settings", concurrent=False), Case(f"{CONCURRENCY} at a time", concurrent=True)],
+    cases=[
+        Case("default settings", concurrent=False),
+        Case(f"{CONCURRENCY} at a time", concurrent=True),
+        Case(f"{ROUND_TRIP_MS} ms away", concurrent=True, remote=True),
+    ],
 )
-def application(trial: Trial, concurrent: bool) -> Metrics:
-    return comparison.measure(trial, concurrent=concurrent)
+def application(trial: Trial, concurrent: bool, remote: bool = False) -> Metrics:
+    return comparison.measure(trial, concurrent=concurrent, remote=remote)
 
 
 @scenario(

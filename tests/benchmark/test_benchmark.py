@@ -66,6 +66,22 @@ def test_application_is_measured_by_the_rows_of_its_jobs(server_url: URL, tmp_pa
     assert result["figures"].keys() >= {"jobs/s", "p50 ms", "p95 ms"}
 
 
+@pytest.mark.slow
+def test_remote_run_waits_for_each_round_trip(server_url: URL, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tests.benchmark.comparison.ROUND_TRIP_MS", 50)
+    output = tmp_path / "results.json"
+    arguments = [
+        *("--quick", "--scale=0.002", f"--json={output}", f"--url={server_url.render_as_string(hide_password=False)}"),
+        *("--only=application", "--case=away", "--contestant=applications:bare"),
+    ]
+
+    CliRunner().invoke(main, arguments, catch_exceptions=False)
+
+    (result,) = json.loads(output.read_text())["results"]
+    assert result["error"] is None
+    assert result["figures"]["jobs/s"] < 100  # 16 threads and four round trips allow 80
+
+
 def test_steady_run_misses_its_goal_while_a_late_job_waits() -> None:
     period = Period(40, 32_000, 32_000, pickup_ms=[5, 6], late_delays=[0.5], late_waiting=31)
 

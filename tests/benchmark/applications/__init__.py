@@ -11,6 +11,10 @@ from typing import Final
 
 TASKS: Final = 200
 CONCURRENCY: Final = 16
+CORES: Final = 2
+"""The cores that a queue shares with its servers."""
+ROUND_TRIP_MS: Final = 1
+"""The latency that is added for remote servers."""
 
 DATABASE_VARIABLE: Final = "BROOQ_BENCH_URL"
 REDIS_VARIABLE: Final = "BROOQ_BENCH_REDIS_URL"

@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Final, cast
 
 from tests.benchmark import applications
-from tests.benchmark.applications import CONCURRENCY, DATABASE_VARIABLE, VARIANT_VARIABLE
+from tests.benchmark.applications import CONCURRENCY, CORES, DATABASE_VARIABLE, VARIANT_VARIABLE
 from tests.benchmark.contestants import Contestant, Kind, Parent
 from tests.benchmark.environments import Environment
 from tests.benchmark.tasks import CreateTables, EnqueueSingle, Progress
@@ -38,21 +38,36 @@ class ApplicationSpec:
     requirements: tuple[str, ...] = ()
     variant: str = ""
     uses_redis: bool = False
-    jobs: int = 3_000
+    jobs: int = 2_000
     """The size of a backlog that takes a few seconds."""
+    concurrent_commands: int = 1
+    """How often the command is started with `concurrent_options`, if it cannot start several processes itself."""
+    has_pickup: bool = True
 
 
 _BROOQ: Final = "sqlalchemy_brooq run {module}:queue --listen off --log-level warning"
+_PER_PROCESS: Final = CONCURRENCY // CORES
+_BROOQ_OPTIONS: Final = f"--processes {CORES} --workers {_PER_PROCESS}"
 _EXACTLY_ONCE: Final = "The job's writes and its outcome are one commit, so they happen exactly once."
 _AT_LEAST_ONCE: Final = "At least once: a crash after the job's commit repeats it."
 
 APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
+    "bare": ApplicationSpec(
+        "no queue",
+        "SQLAlchemy",
+        "without_queue",
+        "{module}",
+        f"--processes {CORES} --threads {_PER_PROCESS}",
+        "1 process with 2 threads",
+        "None: it is a loop over the jobs' transactions.",
+        has_pickup=False,
+    ),
     "brooq": ApplicationSpec(
         "brooq, transactional",
         "sqlalchemy-brooq",
         "with_brooq",
         _BROOQ,
-        f"--workers {CONCURRENCY}",
+        _BROOQ_OPTIONS,
         "1 process with 2 threads",
         _EXACTLY_ONCE,
     ),
@@ -61,41 +76,33 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "sqlalchemy-brooq",
         "with_brooq",
         _BROOQ,
-        f"--workers {CONCURRENCY}",
+        _BROOQ_OPTIONS,
         "1 process with 2 threads",
         _AT_LEAST_ONCE,
         variant="plain",
-    ),
-    "brooq-processes": ApplicationSpec(
-        "brooq, transactional, `--processes 2`",
-        "sqlalchemy-brooq",
-        "with_brooq",
-        f"{_BROOQ} --processes 2",
-        f"--workers {CONCURRENCY // 2}",
-        "2 processes (not a default) with 2 threads each",
-        _EXACTLY_ONCE,
     ),
     "pgqueuer": ApplicationSpec(
         "PgQueuer",
         "pgqueuer",
         "with_pgqueuer",
         "{module}",
-        f"--max-concurrent-tasks {CONCURRENCY} --batch-size {CONCURRENCY // 2}",  # the largest batch that it allows
+        f"--max-concurrent-tasks {_PER_PROCESS} --batch-size {_PER_PROCESS // 2}",  # the largest batch that it allows
         "1 async process without a limit; jobs wait for the engine's pool",
         _AT_LEAST_ONCE,
         ("pgqueuer[asyncpg]==1.6.0", "asyncpg==0.32.0"),
-        jobs=2_000,
+        concurrent_commands=CORES,
     ),
     "procrastinate": ApplicationSpec(
         "Procrastinate",
         "procrastinate",
         "with_procrastinate",
         "procrastinate --app {module}.app --log-level warning worker",
-        f"--concurrency {CONCURRENCY}",
+        f"--concurrency {_PER_PROCESS}",
         "1 async process, 1 job at a time",
         "After a crash, a job stays `doing` until your own periodic task retries it.",
         ("procrastinate==3.10.0",),
         jobs=800,
+        concurrent_commands=CORES,
     ),
     "celery": ApplicationSpec(
         "Celery, Redis",
@@ -107,14 +114,13 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "A job is acknowledged before it runs, so a crash loses it. No result is stored.",
         ("celery[redis]==5.7.0",),
         uses_redis=True,
-        jobs=2_000,
     ),
     "dramatiq": ApplicationSpec(
         "Dramatiq, Redis",
         "dramatiq",
         "with_dramatiq",
         "dramatiq {module}",
-        f"--processes 2 --threads {CONCURRENCY // 2}",
+        f"--processes {CORES} --threads {_PER_PROCESS}",
         "1 process per core, with 8 threads each",
         "At least once, as long as Redis keeps the job. No result is stored.",
         ("dramatiq[redis]==2.2.1",),
