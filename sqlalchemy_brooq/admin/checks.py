@@ -66,6 +66,7 @@ _NOT_COMPARED: Final = "skipped (only the newer sqlalchemy-brooq knows the defin
 MAX_LISTED_TOPICS: Final = 10
 REQUEUE_THRESHOLD: Final = 3
 MAX_LISTED_JOBS: Final = 5
+MAX_LISTED_WORKERS: Final = 5
 MAX_LISTED_SCHEDULES: Final = 5
 TYPO_SIMILARITY: Final = 0.7
 
@@ -139,6 +140,7 @@ def run_checks(
         yield from _run(engine, "workers", _check_workers, topics)
         yield from _run(engine, "ready jobs", _check_ready_jobs, topics, long_wait)
         yield from _run(engine, "leases", _check_leases, max(MIN_LEASE_GRACE, 2 * reaper_period))
+        yield from _run(engine, "gone workers", _check_gone_workers)
         yield from _run(engine, "requeues", _check_requeues)
         yield from _run(engine, "schedules", _check_schedules)
     if is_standby:  # it neither vacuums nor delivers notifications
@@ -467,6 +469,22 @@ def _check_leases(connection: Connection, grace: timedelta) -> Iterator[Finding]
         f"{leases} expired up to {age} ago without being requeued: {_join_topics([row.topic for row in rows])}",
         "start a worker; any worker requeues the jobs of all topics",
         "if workers are running, check their logs and /healthz for reaper errors",
+    )
+
+
+def _check_gone_workers(connection: Connection) -> Iterator[Finding]:
+    gone = [holder for holder in connection.execute(stats_sql.lease_holders()) if holder.is_gone]
+    if not gone:
+        yield _ok("every processing job has a live worker")
+        return
+    jobs = pluralize(sum(holder.leases for holder in gone), "processing job")
+    names = ", ".join(short_repr(holder.worker) for holder in gone[:MAX_LISTED_WORKERS])
+    if len(gone) > MAX_LISTED_WORKERS:
+        names += f" and {len(gone) - MAX_LISTED_WORKERS:,} more"
+    yield _problem(
+        f"the worker of {jobs} is gone: {names}",
+        "find out whether it was killed or cannot reach the database; any worker requeues a job when its lease expires",
+        f"to list the jobs: {_format_command(connection, 'jobs', '--state', 'processing')}",
     )
 
 

@@ -41,8 +41,8 @@ MAX_LISTED: Final = 20
 """How many steps, messages, parents and children are listed."""
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
-MAX_LEVELS: Final = 20
-"""How many levels of parents `find_blocker` follows."""
+MIN_SPEED_INTERVAL: Final = timedelta(seconds=1)
+"""How long a job must have worked before its speed is known. Workers write the progress about once a second."""
 _ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
@@ -72,20 +72,29 @@ class FailedAttempt:
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """The latest progress that a handler reported."""
+    """The latest progress that a handler reported.
+
+    `per_second` is the average since the job's first step or batch, or else since the start of its attempt.
+    `seconds_left` is only known for a job with a total that is processing or between two batches.
+    """
 
     done: float | None
     total: float | None
     message: str | None
+    per_second: float | None = None
+    seconds_left: float | None = None
 
     @property
     def fraction(self) -> float | None:
         """The finished part from 0 to 1, or ``None`` without a total."""
         return min(max(self.done or 0, 0), self.total) / self.total if self.total else None
 
+    def describe_counts(self) -> str:
+        """Return the amounts, such as ``1,280 of 2,000``."""
+        return " of ".join(f"{round(number, 2):,}" for number in (self.done, self.total) if number is not None)
+
     def __str__(self) -> str:
-        counts = " of ".join(f"{round(number, 2):,}" for number in (self.done, self.total) if number is not None)
-        return ": ".join(filter(None, (counts, self.message)))
+        return ": ".join(filter(None, (self.describe_counts(), self.message)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +265,7 @@ def get_details(
         scheduled_at=_parse_timestamp(row.scheduled_at),
         headers=load("headers", dict) if payload else {},
         errors=[_to_attempt(entry) for entry in load("errors", list) if isinstance(entry, dict)],
-        progress=_to_progress(load("progress", dict)),
+        progress=_to_progress(load("progress", dict), row),
         batches=row.batch_counts and Batches(**json.loads(row.batch_counts)),
         steps=[_to_step(each, redactor, with_result=payload) for each in reversed(steps)],
         step_count=steps[0].total if steps else 0,
@@ -274,18 +283,6 @@ def get_details(
             if isinstance(document := getattr(details, name), RawJson):
                 setattr(details, name, indent_json(document))
     return details
-
-
-def find_blocker(transactions: Transactions, job_id: UUID, *, timeout: timedelta) -> Relative | None:
-    """Follow the unfinished parents of a job, and return the first ancestor that is not blocked itself."""
-    fetch = partial(fetch_rows, transactions, timeout=timeout)
-    for _ in range(MAX_LEVELS):
-        parents = _get_relatives(fetch, partial(jobs_sql.parents, job_id))
-        parent = next((each for each in parents.jobs if each.state in _UNFINISHED), None)
-        if parent is None or not parent.is_blocked:
-            return parent
-        job_id = parent.id
-    return None
 
 
 def _to_step(row: Any, redactor: Redactor, *, with_result: bool) -> Step:
@@ -328,7 +325,7 @@ def _explain(fetch: _Fetch, job: Any, parents: Relatives, messages: list[Message
     try:
         if job.waits_for is not None:
             return _explain_blocked(fetch, job, parents)
-        if job.receiving is not None and job.available_at > job.as_of:
+        if job.receiving is not None:
             return _explain_receiving(job, messages)
         return _explain_delayed(job) if job.available_at > job.as_of else _explain_ready(fetch, job, redactor)
     except QueryTimeout as error:
@@ -439,9 +436,22 @@ def _to_attribution(document: str | None) -> Attribution | None:
     return Attribution(_if_instance(value.get("by"), str), _if_instance(value.get("reason"), str)) or None
 
 
-def _to_progress(value: dict[str, Any]) -> Progress | None:
+def _to_progress(value: dict[str, Any], job: Any) -> Progress | None:
+    if not value:
+        return None
     done, total = (_if_instance(value.get(name), int, float) for name in ("done", "total"))
-    return Progress(done, total, _if_instance(value.get("message"), str)) if value else None
+    speed = _average_speed(done, job)
+    is_working = job.state == JobState.PROCESSING or job.is_between_batches
+    seconds_left = max(total - done, 0) / speed if speed and total and is_working else None
+    return Progress(done, total, _if_instance(value.get("message"), str), speed, seconds_left)
+
+
+def _average_speed(done: float | None, job: Any) -> float | None:
+    if done is None or done <= 0 or job.claimed_at is None:
+        return None
+    start = min(job.claimed_at, job.first_step_at or job.claimed_at)
+    elapsed: timedelta = (job.as_of if job.state == JobState.PROCESSING else job.updated_at) - start
+    return done / elapsed.total_seconds() if elapsed >= MIN_SPEED_INTERVAL else None
 
 
 def _if_instance(value: Any, *types: type) -> Any:

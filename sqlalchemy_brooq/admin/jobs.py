@@ -26,7 +26,7 @@ from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import search as search_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
-from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, TimeBound, Waiting
+from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, Order, TimeBound, Waiting
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr
@@ -74,6 +74,8 @@ class JobQuery:
     """The exception type that ``last_error`` starts with."""
     error: str | None = None
     """Text that ``last_error`` contains, in the same case."""
+    error_group: str | None = None
+    """The ID of a group of failures, whose errors differ only in IDs and numbers."""
     since: TimeBound | None = None
     until: TimeBound | None = None
     """With `since`, the range of ``updated_at``: the last change of a job in any state."""
@@ -88,7 +90,7 @@ class JobQuery:
         _validate_strings(self.search or "")
         if self.search is not None and not 0 < len(self.search) <= MAX_SEARCH_LENGTH:
             raise InvalidQuery(f"the search text must have 1 to {MAX_SEARCH_LENGTH:,} characters")
-        _validate_strings(*self.topics, self.key or "", self.error_type or "", self.error or "")
+        _validate_strings(*self.topics, self.key or "", self.error_type or "", self.error or "", self.error_group or "")
         if self.error == "":
             raise InvalidQuery("the error text must not be empty")
         for path, value in self.payload:
@@ -171,6 +173,7 @@ class JobQuery:
             *(jobs_sql.match_payload(path.split("."), value) for path, value in self.payload),
             *([] if self.error_type is None else [jobs_sql.error_type() == self.error_type]),
             *([] if self.error is None else [jobs_sql.match_error(self.error)]),
+            *([] if self.error_group is None else [jobs_sql.match_error_group(self.error_group)]),
         ]
 
 
@@ -188,6 +191,8 @@ class JobView:
 
     `is_ready` means that a worker may claim the job now, and `is_blocked` that it waits for its parents.
     `is_worker_gone` means that it is processing, but its worker was killed or cannot reach the database.
+    `awaited_messages` names the messages for which it is waiting. `is_between_batches` means that it has committed a
+    batch and waits for its next turn.
     """
 
     id: UUID
@@ -199,6 +204,8 @@ class JobView:
     is_ready: bool = False
     is_blocked: bool = False
     is_worker_gone: bool = False
+    is_between_batches: bool = False
+    awaited_messages: list[str] = field(default_factory=list)
     created_at: datetime
     available_at: datetime
     claimed_at: datetime | None
@@ -226,6 +233,8 @@ class JobView:
         """Take each field from *overrides*, or else from the column of the same name."""
         values = row._asdict() | overrides
         values["replayed_by"] = row.replay_id and RelatedJob(row.replay_id, JobState(row.replay_state))
+        names = json.loads(row.receiving or "[]")  # plain SQL can write any JSON
+        values["awaited_messages"] = list(map(str, names)) if isinstance(names, list) else []
         values |= {name: RawJson(values[name]) for name in JSON_FIELDS if values.get(name) is not None}
         return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values})
 
@@ -307,10 +316,11 @@ def get_page(
     after: str | None = None,
     limit: int,
     private: Collection[str] = (),
+    order: Order = "newest",
     exhaustive: bool = False,
     timeout: timedelta,
 ) -> JobPage:
-    """Return up to *limit* jobs, newest first, continuing from the cursor *after*.
+    """Return up to *limit* jobs in the given *order*, continuing from the cursor *after*.
 
     Unchanged jobs are never skipped or repeated between pages, and ages in *query* count back from the time of the
     first page. An *exhaustive* search ignores `JobQuery.period` and always sorts by ID, which can be slow.
@@ -319,10 +329,11 @@ def get_page(
         InvalidQuery: *after* is not a cursor of this query.
     """
     by_end = query.by_end and not exhaustive
-    now, key = (None, ()) if after is None else _decode_cursor(after, query, by_end=by_end)
+    now, key = (None, ()) if after is None else _decode_cursor(after, query, order, by_end=by_end)
     where = query.conditions(bounded=not exhaustive, now=now)
+    statement = jobs_sql.page(where, private, limit + 1, by_end=by_end, after=key, order=order)
     try:
-        rows = fetch_rows(transactions, jobs_sql.page(where, private, limit + 1, by_end=by_end, after=key), timeout)
+        rows = fetch_rows(transactions, statement, timeout)
     except DataError as error:
         if after is None or not by_end:
             raise
@@ -330,7 +341,7 @@ def get_page(
     cursor = None
     if len(rows) > limit:
         last = rows[limit - 1]
-        cursor = _encode_cursor(query, now or last.as_of, last.id, last.ended if by_end else None)
+        cursor = _encode_cursor(query, order, now or last.as_of, last.id, last.ended if by_end else None)
     jobs = [JobView.from_row(row) for row in rows[:limit]]
     return JobPage(jobs, cursor, query.ended_since if exhaustive else query.period)
 
@@ -342,14 +353,22 @@ def iter_jobs(
     limit: int,
     after: UUID | None = None,
     private: Collection[str] = (),
+    order: Order = "newest",
     timeout: timedelta,
 ) -> Iterator[JobView]:
     """Yield up to *limit* jobs from an exhaustive search, starting after the job *after*. *timeout* is per page."""
-    cursor = None if after is None else _encode_cursor(query, None, after, None)
+    cursor = None if after is None else _encode_cursor(query, order, None, after, None)
     for remaining in range(limit, 0, -PAGE_SIZE):
         size = min(remaining, PAGE_SIZE)
         page = get_page(
-            transactions, query, after=cursor, limit=size, private=private, exhaustive=True, timeout=timeout
+            transactions,
+            query,
+            after=cursor,
+            limit=size,
+            private=private,
+            order=order,
+            exhaustive=True,
+            timeout=timeout,
         )
         yield from page.jobs
         if (cursor := page.next) is None:
@@ -362,6 +381,13 @@ def count_jobs(transactions: Transactions, query: JobQuery, *, limit: int, timeo
     rows = {row.state: row for row in fetch_rows(transactions, statement, timeout)}
     states = {state: rows[state].jobs for state in JobState if state in rows}
     return MatchCounts(states, sum(row.replayed for row in rows.values()), sum(row.hooks for row in rows.values()))
+
+
+def count_states(transactions: Transactions, query: JobQuery, *, timeout: timedelta) -> dict[JobState, int]:
+    """Count the jobs that would match *query* if it asked for one state, for each state that its filters allow."""
+    query = replace(query, states=frozenset(JobState))
+    counts = dict(fetch_rows(transactions, jobs_sql.count_states(query.conditions(bounded=True)), timeout))
+    return {state: counts.get(state, 0) for state in JobState if state in query.possible_states}
 
 
 def count_hooks(transactions: Transactions, ids: Collection[UUID], *, timeout: timedelta) -> int:
@@ -389,10 +415,10 @@ def list_running(transactions: Transactions, *, limit: int, timeout: timedelta) 
     return [JobView.from_row(row) for row in fetch_rows(transactions, jobs_sql.longest_running(limit), timeout)]
 
 
-def list_dead(transactions: Transactions, *, limit: int, timeout: timedelta) -> list[JobView]:
-    """Return up to *limit* dead jobs of the last `DEFAULT_PERIOD` with their errors, most recent first."""
-    query = JobQuery(states=frozenset({JobState.DEAD}))
-    return get_page(transactions, query, limit=limit, private=["error"], timeout=timeout).jobs
+def list_by_ids(transactions: Transactions, ids: Sequence[UUID], *, timeout: timedelta) -> list[JobView]:
+    """Return the jobs *ids* with their errors, most recently changed first."""
+    statement = jobs_sql.page([jobs_sql.match_ids(ids)], ["error"], len(ids), by_end=True, after=())
+    return [JobView.from_row(row) for row in fetch_rows(transactions, statement, timeout)]
 
 
 def fetch_rows(transactions: Transactions, statement: Executable, timeout: timedelta) -> Sequence[Any]:
@@ -407,12 +433,14 @@ def fetch_rows(transactions: Transactions, statement: Executable, timeout: timed
         raise QueryTimeout(f"the query took longer than {format_duration(timeout)} and was canceled") from None
 
 
-def _encode_cursor(query: JobQuery, now: datetime | None, job_id: UUID, ended: str | None) -> str:
-    parts = [_checksum(query), format_iso(now), str(job_id), ended]
+def _encode_cursor(query: JobQuery, order: Order, now: datetime | None, job_id: UUID, ended: str | None) -> str:
+    parts = [_checksum(query, order), format_iso(now), str(job_id), ended]
     return base64.urlsafe_b64encode(json.dumps(parts, separators=(",", ":")).encode()).decode().rstrip("=")
 
 
-def _decode_cursor(cursor: str, query: JobQuery, *, by_end: bool) -> tuple[datetime | None, Sequence[Any]]:
+def _decode_cursor(
+    cursor: str, query: JobQuery, order: Order, *, by_end: bool
+) -> tuple[datetime | None, Sequence[Any]]:
     """Return the time of the first page and the sort key of the last job returned so far."""
     try:
         padded = cursor + "=" * (-len(cursor) % 4)
@@ -421,16 +449,16 @@ def _decode_cursor(cursor: str, query: JobQuery, *, by_end: bool) -> tuple[datet
         key = (str(ended), UUID(job_id)) if by_end else (UUID(job_id),)
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise InvalidQuery(_INVALID_CURSOR) from error
-    if checksum != _checksum(query):
+    if checksum != _checksum(query, order):
         raise InvalidQuery("The cursor belongs to a different query.")
     if by_end and not _TIMESTAMP_PATTERN.fullmatch(str(ended)):
         raise InvalidQuery(_INVALID_CURSOR)
     return now, key
 
 
-def _checksum(query: JobQuery) -> int:
+def _checksum(query: JobQuery, order: Order) -> int:
     # The order of a set differs between processes.
-    return zlib.crc32(f"{replace(query, states=frozenset())!r}{sorted(map(str, query.states))}".encode())
+    return zlib.crc32(f"{replace(query, states=frozenset())!r}{sorted(map(str, query.states))}{order}".encode())
 
 
 def _default_start(end: TimeBound | None) -> TimeBound:

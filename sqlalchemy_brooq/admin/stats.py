@@ -11,9 +11,10 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeAlias
+from itertools import takewhile
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, find_overrides, to_override
@@ -21,6 +22,7 @@ from sqlalchemy_brooq.admin.redact import HIDDEN, NOT_IN_JSON, Redactor
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
+from sqlalchemy_brooq.db.sql import durations as durations_sql
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -39,6 +41,9 @@ MAX_AGE: Final = timedelta(days=3_650_000).total_seconds()
 MAX_FAILURES: Final = 10_000
 """How many failed jobs are grouped, and how many dead ones."""
 MAX_FAILURE_GROUPS: Final = 20
+MAX_EXACT_JOBS: Final = 100_000
+"""If more jobs have finished in its period, a throughput is estimated."""
+THROUGHPUT_SAMPLE_SIZE: Final = 40_000
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
@@ -48,6 +53,21 @@ _WAITING: Final = ("ready", "scheduled", "blocked", "failed")
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
 """Statements with one row per topic, by the names of the fields that they select."""
+
+
+class Counts(NamedTuple):
+    """The values of fields by topic, and the queries that timed out."""
+
+    by_topic: defaultdict[str, dict[str, Any]]
+    timed_out: _Queries
+
+
+class Volume(NamedTuple):
+    """How many jobs are waiting, and have finished in the last hour and day. The cost of statistics grows with them."""
+
+    waiting: int
+    last_hour: int
+    last_day: int
 
 
 @dataclass(slots=True)
@@ -95,6 +115,10 @@ class TopicOverview(TopicCounts):
     last_day: Mapping[str, int] | None = field(default_factory=lambda: dict.fromkeys(map(str, FINISHED_STATES), 0))
     failed_scheduled: int | None = 0
     """How many of the scheduled jobs are failed, and wait for a retry."""
+    awaiting_message: int | None = 0
+    """How many of the scheduled jobs wait for a message."""
+    is_last_day_estimated: bool = False
+    """Whether `last_day` comes from a `Throughput` that is estimated."""
     replayed_last_hour: int | None = 0
     """How many of the dead jobs of the last hour have been replayed."""
     failure_share_last_hour: float | None = None
@@ -117,11 +141,31 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Throughput:
-    """Finished jobs over time, by topic. The last bucket is the current one."""
+    """Finished jobs over time, by topic. The last bucket is the current one.
+
+    If `is_estimated`, so many jobs have finished that they were extrapolated from a sample. Dead jobs are still
+    exact, unless there are more than 10,000.
+    """
 
     width_seconds: float
     bucket_starts: list[datetime]
     topics: dict[str, Series]
+    is_estimated: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class DeadJobs:
+    """Up to `MAX_FAILURES` dead jobs, latest first: (id, topic, died_at).
+
+    No index has the dead jobs, so finding them takes a scan of all jobs of the period. Several statistics share it.
+    """
+
+    rows: Sequence[Any]
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether these are all of them."""
+        return len(self.rows) < MAX_FAILURES
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,7 +210,7 @@ class LiveWorker:
 
 @dataclass(frozen=True, slots=True)
 class FailureGroup:
-    """The failed and recently dead jobs of a topic whose last error has the same type."""
+    """The failed and recently dead jobs of a topic whose last errors differ only in IDs and numbers."""
 
     topic: str
     error_type: str
@@ -174,10 +218,12 @@ class FailureGroup:
     dead: int
     replayed: int
     """How many of the dead jobs have been replayed."""
+    error_group: str | None
+    """The value of the filter that matches these jobs; ``None`` if errors are masked, and grouped by their type."""
     prefix: str | None
-    """If the group is for one message, the text with which all its errors begin."""
-    messages: int
-    """The number of different messages. Their ends are ignored, from the first ID, path or similar word."""
+    """The words with which all the errors begin, unless they are masked."""
+    messages: int = field(default=1, kw_only=True)
+    """Always 1. In version 0.2, a group could have several messages."""
     sample: str
     """The first line of the latest error, preferably of a job that has not been replayed."""
     latest: datetime
@@ -214,7 +260,8 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
     Counts that time out are estimated. They are ``None`` if that times out too, as when the table is locked.
     """
     queries: _Queries = {_WAITING: stats_sql.waiting(topics), ("dead",): stats_sql.dead(topics)}
-    counts, timed_out = _count_by_topic(transactions, topics, queries, timeout)
+    queries |= _status_queries(topics) | {("last_hour",): stats_sql.finished(topics, timedelta(hours=1))}
+    counts, timed_out = _count_by_topic(transactions, queries, timeout)
     common: dict[str, Any] = {name: None for names in timed_out for name in names}
     with contextlib.suppress(QueryTimeout):
         if timed_out:
@@ -224,24 +271,62 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
     return [TopicStats(topic, **counts[topic], **common) for topic in sorted(counts) if not topics or topic in topics]
 
 
+def measure_volume(transactions: Transactions, limit: int, *, timeout: timedelta) -> Volume:
+    """Count up to *limit* jobs of each kind."""
+    return Volume(*fetch_rows(transactions, stats_sql.volume(limit), timeout)[0])
+
+
+def overview_counts(
+    transactions: Transactions, topics: Collection[str] = (), *, last_day: bool = True, timeout: timedelta
+) -> Counts:
+    """Run the queries of `topic_overview` that read many jobs, including that for the *last_day* or not."""
+    waiting = stats_sql.waiting(topics).add_columns(*stats_sql.kinds_of_scheduled())
+    queries: _Queries = {
+        (*_WAITING, "failed_scheduled", "awaiting_message"): waiting,
+        ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
+        ("replayed_last_hour",): stats_sql.replayed_last_hour(topics),
+    }
+    if last_day:
+        queries["last_day",] = stats_sql.finished(topics, timedelta(days=1))
+    return _count_by_topic(transactions, queries, timeout)
+
+
 def topic_overview(
-    transactions: Transactions, topics: Collection[str] = (), *, timeout: timedelta
+    transactions: Transactions,
+    topics: Collection[str] = (),
+    counts: Counts | None = None,
+    day: Throughput | None = None,
+    *,
+    timeout: timedelta,
 ) -> list[TopicOverview]:
     """Count unfinished jobs and those finished in the last day, sorted by topic. Counts that time out are ``None``.
+
+    *counts* is an earlier result of `overview_counts`, and *day* supplies the last day if that lacks it. Pauses, holds,
+    latencies and running jobs are always current.
 
     Raises:
         QueryTimeout: Some queries timed out and the others found no topics.
     """
-    queries: _Queries = {
-        (*_WAITING, "failed_scheduled"): stats_sql.waiting(topics).add_columns(stats_sql.count_failed_scheduled()),
-        ("last_day",): stats_sql.finished(topics, timedelta(days=1)),
-        ("replayed_last_hour",): stats_sql.replayed_last_hour(topics),
-    }
-    counts, timed_out = _count_by_topic(transactions, topics, queries, timeout)
-    unknown = {name: None for names in timed_out for name in names}
-    if unknown and not counts:
+    counts = counts or overview_counts(transactions, topics, timeout=timeout)
+    values, timed_out = _count_by_topic(transactions, _status_queries(topics), timeout)
+    for topic, counted in counts.by_topic.items():
+        values[topic] |= counted
+    if day is not None:
+        for topic in {*topics, *values, *day.topics}:
+            series = day.topics.get(topic, _empty_series(0))
+            totals = {state.value: sum(getattr(series, state)) for state in FINISHED_STATES}
+            values[topic] |= {"last_day": totals, "is_last_day_estimated": day.is_estimated}
+    unknown = {name: None for names in (*timed_out, *counts.timed_out) for name in names}
+    if unknown and not values:
         raise QueryTimeout(f"counting jobs took longer than {format_duration(timeout)} and was canceled")
-    return [TopicOverview(topic, **counts[topic], **unknown) for topic in sorted(topics or counts)]
+    return [TopicOverview(topic, **values[topic], **unknown) for topic in sorted(topics or values)]
+
+
+def find_dead(
+    transactions: Transactions, topics: Collection[str] = (), period: timedelta = DEFAULT_PERIOD, *, timeout: timedelta
+) -> DeadJobs:
+    """Return the jobs that died within *period*."""
+    return DeadJobs(fetch_rows(transactions, stats_sql.recently_dead(topics, period, MAX_FAILURES), timeout))
 
 
 def bucket_starts(transactions: Transactions, width: timedelta, buckets: int, timeout: timedelta) -> list[datetime]:
@@ -251,16 +336,52 @@ def bucket_starts(transactions: Transactions, width: timedelta, buckets: int, ti
 
 
 def throughput(
-    transactions: Transactions, period: timedelta, buckets: int, topic: str | None = None, *, timeout: timedelta
+    transactions: Transactions,
+    period: timedelta,
+    buckets: int,
+    topic: str | None = None,
+    dead: DeadJobs | None = None,
+    *,
+    timeout: timedelta,
 ) -> Throughput:
-    """Count the jobs that finished within the last *period*, in *buckets* intervals of equal length."""
-    width = period / buckets
+    """Count the jobs that finished within the last *period*, in *buckets* intervals of equal length.
+
+    *dead* are the dead jobs of that period, if they are already known.
+    """
+    width, topics = period / buckets, [topic] if topic else []
     starts = bucket_starts(transactions, width, buckets, timeout)
-    series = defaultdict[str, Series](lambda: Series([0] * buckets, [0] * buckets, [0] * buckets))
-    for row in fetch_rows(transactions, stats_sql.throughput([topic] if topic else [], starts[0], width), timeout):
-        index = min(round((row.bucket - starts[0].timestamp()) / width.total_seconds()), buckets - 1)
-        getattr(series[row.topic], row.state)[index] += row.jobs
-    return Throughput(width.total_seconds(), starts, dict(sorted(series.items())))
+    ((finished,),) = fetch_rows(transactions, durations_sql.count_finished(starts[0], MAX_EXACT_JOBS + 1), timeout)
+    is_estimated = finished > MAX_EXACT_JOBS and not topic
+    if is_estimated:
+        statement = stats_sql.estimated_throughput(starts[0], width, buckets, THROUGHPUT_SAMPLE_SIZE)
+    else:
+        statement = stats_sql.throughput(topics, starts[0], width)
+    series = defaultdict[str, Series](lambda: _empty_series(buckets))
+    for name, state, bucket, jobs in fetch_rows(transactions, statement, timeout):
+        getattr(series[name], state)[bucket_index(bucket, starts, width)] += jobs
+    result = Throughput(width.total_seconds(), starts, dict(sorted(series.items())), is_estimated)
+    if is_estimated and (dead := dead or find_dead(transactions, (), period, timeout=timeout)).is_complete:
+        _replace_dead(result, dead)
+    return result
+
+
+def bucket_index(unix_time: float, starts: Sequence[datetime], width: timedelta) -> int:
+    """Return the index of the bucket that starts at *unix_time*. One that has begun meanwhile counts as the last."""
+    return min(round((unix_time - starts[0].timestamp()) / width.total_seconds()), len(starts) - 1)
+
+
+def _replace_dead(result: Throughput, dead: DeadJobs) -> None:
+    """Make the dead jobs of an estimate exact, because a sample would miss a few failures."""
+    buckets, start = len(result.bucket_starts), result.bucket_starts[0].timestamp()
+    for series in result.topics.values():
+        series.dead[:] = [0] * buckets
+    for job in dead.rows:
+        if (index := (job.died_at - start) / result.width_seconds) >= 0:
+            result.topics.setdefault(job.topic, _empty_series(buckets)).dead[int(min(index, buckets - 1))] += 1
+
+
+def _empty_series(buckets: int) -> Series:
+    return Series([0] * buckets, [0] * buckets, [0] * buckets)
 
 
 def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[LeaseHolder]:
@@ -274,6 +395,11 @@ def live_workers(transactions: Transactions, *, timeout: timedelta) -> list[Live
     return [_to_worker(row, overrides) for row in fetch_rows(transactions, workers_sql.live(), timeout)]
 
 
+def unserved_topics(transactions: Transactions, *, timeout: timedelta) -> list[str]:
+    """Return the topics that have ready jobs and no live worker, unless they are paused or held."""
+    return [row.topic for row in fetch_rows(transactions, stats_sql.unserved(), timeout)]
+
+
 def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
     """Return the topics that have a live worker or a waiting job. No index could find those of finished jobs."""
     statements = workers_sql.served_topics(), stats_sql.ready_ages()
@@ -281,19 +407,32 @@ def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
 
 
 def failure_groups(
-    transactions: Transactions, redactor: Redactor, topic: str | None = None, *, timeout: timedelta
+    transactions: Transactions,
+    redactor: Redactor,
+    topic: str | None = None,
+    dead: DeadJobs | None = None,
+    *,
+    timeout: timedelta,
 ) -> list[FailureGroup]:
     """Return the largest groups of jobs that are failed or died within the last day.
 
-    Those of one *topic* are also grouped by their message, unless it is masked.
+    If the messages are masked, the jobs are grouped by their exception type. *dead* are the dead jobs of all topics,
+    if they are already known.
     """
-    is_masked = redactor.covers(["last_error"])
+    by_message = not redactor.covers(["last_error"])
     topics = [] if topic is None else [topic]
-    statement = stats_sql.failure_groups(
-        topics, DEFAULT_PERIOD, MAX_FAILURES, MAX_FAILURE_GROUPS, by_message=bool(topics) and not is_masked
-    )
-    groups = [FailureGroup(*row) for row in fetch_rows(transactions, statement, timeout)]
-    return [replace(group, messages=1, sample=HIDDEN) for group in groups] if is_masked else groups
+    if dead is None or (topics and not dead.is_complete):
+        dead = find_dead(transactions, topics, timeout=timeout)
+    dead_ids = [job.id for job in dead.rows if topic in (None, job.topic)]
+    statement = stats_sql.failure_groups(topics, dead_ids, MAX_FAILURES, MAX_FAILURE_GROUPS, by_message=by_message)
+    groups = []
+    for row in fetch_rows(transactions, statement, timeout):
+        values = row._asdict()
+        prefix: str | None = _common_words(values.pop("first"), values.pop("last"))
+        if not by_message:
+            prefix, values["sample"] = None, HIDDEN
+        groups.append(FailureGroup(**values, prefix=prefix))
+    return groups
 
 
 def retention(
@@ -328,20 +467,24 @@ def _to_worker(row: Any, overrides: Mapping[str, dict[str, Any]]) -> LiveWorker:
     return LiveWorker(**row._asdict() | {"limits": limits}, overridden=overridden)
 
 
-def _count_by_topic(
-    transactions: Transactions, topics: Collection[str], extra: _Queries, timeout: timedelta
-) -> tuple[defaultdict[str, dict[str, Any]], _Queries]:
-    """Run *extra* and the queries that all callers need. Return the values by topic, and the queries that timed out."""
-    queries: _Queries = {
-        **extra,
+def _common_words(first: str, last: str) -> str:
+    pairs = takewhile(lambda pair: pair[0] == pair[1], zip(first.split(" "), last.split(" "), strict=False))
+    return " ".join(word for word, _ in pairs).rstrip(": ")
+
+
+def _status_queries(topics: Collection[str]) -> _Queries:
+    """Return the queries whose cost does not depend on how many jobs are waiting or finished."""
+    return {
         ("in_flight",): stats_sql.in_flight(topics),
         ("oldest_ready_seconds",): stats_sql.ready_ages(),
         ("paused", "pause"): stats_sql.paused(topics),
         ("held", "held_keys"): holds_sql.active(topics or None),
         ("override",): overrides_sql.overrides(topics),
         ("unserved",): stats_sql.unserved(),
-        ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
     }
+
+
+def _count_by_topic(transactions: Transactions, queries: _Queries, timeout: timedelta) -> Counts:
     counts: defaultdict[str, dict[str, Any]] = defaultdict(dict)
     timed_out: _Queries = {}
     for names, statement in queries.items():
@@ -350,7 +493,7 @@ def _count_by_topic(
                 counts[row.topic] |= {name: _field_value(name, row) for name in names}
         except QueryTimeout:
             timed_out[names] = statement
-    return counts, timed_out
+    return Counts(counts, timed_out)
 
 
 def _estimate(transactions: Transactions, queries: _Queries, timeout: timedelta) -> dict[str, dict[str, Any]]:

@@ -9,12 +9,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, Final
+from uuid import UUID
 
 from sqlalchemy_brooq.admin.details import Reason
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
-from sqlalchemy_brooq.admin.redact import Redactor
+from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.config import KEY_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
@@ -23,6 +24,17 @@ from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
+
+MAX_LISTED_KEYS: Final = 10
+
+
+@dataclass(frozen=True, slots=True)
+class HeldKey:
+    """A concurrency key that is on hold, with the oldest of its waiting jobs."""
+
+    key: str
+    until: datetime
+    job_id: UUID
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +48,8 @@ class TopicHolds:
     keys_until: datetime | None
     """When the last hold on a key ends; ``None`` if no key is held."""
     as_of: datetime
+    keys: Sequence[HeldKey] = ()
+    """Of the `MAX_LISTED_KEYS` keys whose holds end last, those that have a waiting job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +67,11 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
     (limits,) = topic_limits(transactions, [topic], timeout=timeout)
     limits = replace(limits, override=limits.override and limits.override.redacted(redactor))
     holds = next((TopicHolds(*row) for row in fetch(holds_sql.active([topic]))), None)
+    if holds and holds.held_keys:
+        keys = [HeldKey(*row) for row in fetch(holds_sql.held_keys(topic, MAX_LISTED_KEYS))]
+        if redactor.covers(["concurrency_key"]):
+            keys = [replace(each, key=HIDDEN) for each in keys]
+        holds = replace(holds, keys=keys)
     workers = fetch(workers_sql.live(topic))
     leases = fetch(stats_sql.lease_holders([topic]))
     reasons = [_explain_pause(row, redactor) for row in fetch(stats_sql.paused([topic]))]
@@ -80,7 +99,8 @@ def _explain_holds(holds: TopicHolds) -> Iterator[Reason]:
         yield Reason("topic_hold", f"a handler has put the topic on hold for another {remaining}")
     if holds.keys_until:
         keys, remaining = pluralize(holds.held_keys, "key"), _format_span(holds.as_of, holds.keys_until)
-        yield Reason("key_hold", f"handlers have put {keys} on hold; the last hold ends in {remaining}")
+        job_id = holds.keys[0].job_id if holds.keys else None
+        yield Reason("key_hold", f"handlers have put {keys} on hold; the last hold ends in {remaining}", job_id)
 
 
 def _explain_limits(limits: dict[str, Any], workers: Sequence[Any], leases: Sequence[Any]) -> Iterator[Reason]:

@@ -36,7 +36,7 @@ from sqlalchemy_brooq.cli.options import (
     reason_option,
 )
 from sqlalchemy_brooq.db.connection import Transactions
-from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Waiting
+from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Order, Waiting
 from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
@@ -45,7 +45,7 @@ from sqlalchemy_brooq.producer.api import enqueue
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr, suggest
 
-_JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>", "")  # the last is "replayed" or "worker gone"
+_JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>", "")  # the last is a mark, such as "replayed"
 _STATS_COLUMNS: Final = (
     "TOPIC",
     "READY>",
@@ -129,6 +129,7 @@ _filter_options: Final = option_group(
     click.option("--key", help="Only jobs that hold this idempotency or unique key."),
     click.option("--error-type", metavar="NAME", help="Only jobs whose last error has this type, such as KeyError."),
     click.option("--error", help="Only jobs whose last error contains this text. Case matters."),
+    click.option("--error-group", metavar="ID", help="Only jobs of this group of failures on the dashboard."),
     click.option(
         "--since", type=_timestamp, help="Only jobs last changed at or after this time, such as 2026-12-01T08:30Z."
     ),
@@ -158,7 +159,7 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
         if not selected:
             raise UsageError(f"--ended-within applies only to finished jobs, got --state {states[0]}")
     if filters.get("waiting") and selected and not selected & CLAIMABLE:
-        raise UsageError(f"only pending and failed jobs can be {filters['waiting']}")
+        raise UsageError("--waiting applies only to pending and failed jobs")
     older_than, newer_than = filters["created_until"], filters["created_since"]
     if older_than is not None and newer_than is not None and older_than >= newer_than:
         raise UsageError("--older-than must be less than --newer-than")
@@ -177,6 +178,7 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
 @_filter_options
 @click.option("--waiting", type=click.Choice(get_args(Waiting)), help="Only waiting jobs of this kind.")
 @click.option("--search", metavar="TEXT", help="Only jobs with this ID, short ID, key, payload value or error text.")
+@click.option("--order", type=click.Choice(get_args(Order)), default="newest", help="Which jobs come first.")
 @limit_option(default=20, help="Jobs per page.")
 @click.option("--after", type=_job_id, help="Continue after this job, the last one of the previous page.")
 @click.option(
@@ -186,6 +188,7 @@ def _build_query(states: Sequence[str], **filters: Any) -> JobQuery:
 @duration_option("--timeout", default="10s", help="Time limit for the search; 0 disables it.")
 @database_options
 def jobs_command(
+    order: Order,
     limit: int,
     after: UUID | None,
     fields: tuple[str, ...],
@@ -195,10 +198,11 @@ def jobs_command(
     schema: str | None,
     **filters: Any,
 ) -> None:
-    """List jobs, newest first.
+    """List jobs, by default newest first.
 
     ATT is the number of attempts. WHEN is how long the job has been ready, running or finished; with a +, it is the
-    time until the job is ready. A job is marked if it was replayed, or if its worker is gone.
+    time until the job is ready. A job is marked if it was replayed, waits for a message, or its worker is
+    gone.
 
     Payloads, results, keys and errors may contain private data, and are hidden unless selected with --with. Long values
     are truncated in a terminal, but not in a pipe or a file. For a payload or result above 10 kB, use "show".
@@ -206,7 +210,9 @@ def jobs_command(
     query = _build_query(**filters)
     with connect(url, schema) as transactions:
         # Fetch one extra job to find out whether there is another page.
-        jobs = iter_jobs(transactions, query, limit=limit + 1, after=after, private=fields, timeout=timeout)
+        jobs = iter_jobs(
+            transactions, query, limit=limit + 1, after=after, private=fields, order=order, timeout=timeout
+        )
         try:
             if as_json:
                 output.print_json_array(islice(jobs, limit))
@@ -241,6 +247,8 @@ def _job_row(job: JobView) -> list[str]:
     mark = "worker gone" if job.is_worker_gone else ""
     if job.replayed_by:
         mark = "replayed"
+    elif job.awaited_messages:
+        mark = "waits for a message"
     return [str(job.id), job.topic, job.label, str(job.attempts), sign + output.format_age(abs(age)), mark]
 
 
@@ -366,6 +374,8 @@ def _describe_age(job: JobView) -> str:
     duration = output.format_value(abs(age))
     if job.is_blocked:
         return f"blocked for {duration}"
+    if job.awaited_messages:
+        return f"waiting for a message, for up to {duration}"
     if job.state in CLAIMABLE:
         return f"ready in {duration}" if age < timedelta(0) else f"ready for {duration}"
     return f"for {duration}" if job.state in HELD else f"{duration} ago"

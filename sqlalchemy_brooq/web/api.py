@@ -93,7 +93,7 @@ def list_workers() -> schemas.WorkerList:
 
 @api.operation("GET", "/failures")
 def list_failures(params: schemas.FailureParams) -> schemas.FailureList:
-    """Count recent failures by topic and exception type."""
+    """Count recent failures by topic and message."""
     return schemas.FailureList(failures=current_backend().list_failures(params.topic))
 
 
@@ -147,8 +147,8 @@ def run_schedule(name: str) -> schemas.ScheduleChange:
 
 @api.operation("GET", "/jobs")
 def list_jobs(params: schemas.JobSearch) -> schemas.JobList:
-    """List jobs, newest first."""
-    page = current_backend().list_jobs(params.to_query(), params.after, params.limit, set(params.include))
+    """List jobs."""
+    page = current_backend().list_jobs(params.to_query(), params.after, params.limit, set(params.include), params.order)
     return schemas.JobList(jobs=page.jobs, next=page.next, ended_since=_format_time_bound(page.period))
 
 

@@ -8,25 +8,27 @@ import math
 import threading
 import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 from flask import current_app
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
-from sqlalchemy_brooq.admin import bulk, durations, jobs, limits, schedules, stats
+from sqlalchemy_brooq.admin import backlog, bulk, durations, jobs, limits, schedules, stats, workflows
 from sqlalchemy_brooq.admin.bulk import Action
-from sqlalchemy_brooq.admin.details import JobDetails, Relative, find_blocker, get_details
+from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
+from sqlalchemy_brooq.db.sql.common import prefer_indexes
+from sqlalchemy_brooq.db.sql.jobs import Order
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.models.overrides import describe_limits, split_override
@@ -49,9 +51,13 @@ CLIENT_TIMEOUT_MARGIN: Final = timedelta(seconds=10)
 SEARCH_TIMEOUT_FACTOR: Final = 10
 """How much longer than the statement timeout an expensive search may take. Unlike the rest, it is not refreshed."""
 CACHE_TTL: Final = timedelta(seconds=1)
-MAX_CHART_CACHE_TTL: Final = timedelta(seconds=10)
+MAX_CACHE_TTL: Final = timedelta(minutes=1)
+MAX_TIMEOUT_TTL: Final = timedelta(seconds=10)
+"""How long a query is not repeated after it has timed out."""
+JOBS_PER_CACHED_SECOND: Final = 2_500
+"""Statistics are cached for a second for each this many jobs that they read."""
+DAY_BUCKETS: Final = (timedelta(days=1), 48)
 MAX_CACHE_ENTRIES: Final = 200
-_REFRESHES_PER_BUCKET: Final = 60
 _AUDIT_EVENTS: Final[Mapping[Action, str]] = {"cancel": "canceled", "replay": "replayed", "retry": "expedited"}
 
 
@@ -65,6 +71,13 @@ class DatabaseUnavailableError(BrooqError):
 
 class TooManyJobsError(BrooqError):
     """A bulk action matches more jobs than the user confirmed, or more than `MAX_BULK_JOBS`."""
+
+
+class MaxAge(NamedTuple):
+    """How old the statistics of the last `hour` and of the last `day` can be. Both include the waiting jobs."""
+
+    hour: timedelta
+    day: timedelta
 
 
 class Backend:
@@ -90,47 +103,55 @@ class Backend:
         self._ttls = ttls
         self._cache = Cache()
 
+    def get_max_age(self) -> MaxAge:
+        """Return how long statistics are cached. The more jobs they read, the longer, which keeps their load low."""
+        volume = self._get_volume()
+        return MaxAge(_ttl_for(volume.waiting + volume.last_hour), _ttl_for(volume.waiting + volume.last_day))
+
     def list_topics(self) -> list[stats.TopicOverview]:
         """Return the statistics of each topic (cached)."""
-        topics = self._cache.get("topics", CACHE_TTL, lambda: self._query(stats.topic_overview))
-        return list(map(self._redact_topic, topics))
+        return self._count_topics(())
 
     def count_topic(self, topic: str) -> stats.TopicOverview:
         """Return the statistics of one topic (cached)."""
-        (counts,) = self._cache.get(("topic", topic), CACHE_TTL, lambda: self._query(stats.topic_overview, [topic]))
-        return self._redact_topic(counts)
+        return self._count_topics((topic,))[0]
+
+    def get_traffic(self) -> backlog.Traffic:
+        """Count the jobs that were enqueued and finished in the last hour (cached)."""
+        return self._cached(self.get_max_age().hour, backlog.get_traffic)
 
     def get_topic_status(self, topic: str) -> TopicStatus:
         """Return the limits of a topic, and what holds it back."""
         return self._query(topic_status, topic, self._redactor)
 
     def get_durations(self, period: timedelta, buckets: int, topic: str) -> durations.Durations:
-        """Return the percentiles of a topic's run time and waiting time, cached like the throughput."""
-        key, ttl = ("durations", period, buckets, topic), _chart_cache_ttl(period / buckets)
-        return self._cache.get(key, ttl, lambda: self._query(durations.topic_durations, topic, period, buckets))
+        """Return the percentiles of a topic's run time and waiting time (cached)."""
+        return self._cached(self.get_max_age().day, durations.topic_durations, topic, period, buckets)
 
     def get_throughput(self, period: timedelta, buckets: int, topic: str | None = None) -> stats.Throughput:
-        """Count finished jobs per bucket. The wider the buckets, the longer the result is cached."""
-        ttl = _chart_cache_ttl(period / buckets)
-        arguments = (period, buckets, topic)
-        return self._cache.get(arguments, ttl, lambda: self._query(stats.throughput, *arguments))
+        """Count finished jobs per bucket (cached)."""
+        dead = self._find_dead() if period == jobs.DEFAULT_PERIOD else None
+        return self._cached(self.get_max_age().day, stats.throughput, period, buckets, topic, dead)
 
     def list_holders(self) -> list[stats.LeaseHolder]:
         """Return the workers that hold leases."""
         return self._query(stats.lease_holders)
+
+    def list_unserved(self) -> list[str]:
+        """Return the topics that have ready jobs and no worker."""
+        return self._query(stats.unserved_topics)
 
     def list_workers(self) -> list[stats.LiveWorker]:
         """Return the live workers."""
         return self._query(stats.live_workers)
 
     def list_failures(self, topic: str | None = None) -> list[stats.FailureGroup]:
-        """Return the recent failures by topic and exception type, or those of one topic by message (cached)."""
-        key = ("failures", topic)
-        return self._cache.get(key, CACHE_TTL, lambda: self._query(stats.failure_groups, self._redactor, topic))
+        """Return the recent failures by topic and message (cached)."""
+        return self._cached(self.get_max_age().day, stats.failure_groups, self._redactor, topic, self._find_dead())
 
     def list_invalid_schedules(self) -> list[str]:
         """Return the names of the schedules that cannot fire (cached)."""
-        return self._cache.get("invalid schedules", CACHE_TTL, lambda: self._query(schedules.invalid_names))
+        return self._cached(CACHE_TTL, schedules.invalid_names)
 
     def get_retention(self) -> stats.Retention:
         """Return the retention periods and the number of jobs due for deletion."""
@@ -141,15 +162,26 @@ class Backend:
         return self._query(jobs.list_running, limit=limit)
 
     def list_dead(self, limit: int) -> list[JobView]:
-        """Return the most recent dead jobs of the last 24 hours."""
-        return list(map(self._redactor.redact_fields, self._query(jobs.list_dead, limit=limit)))
+        """Return the most recent dead jobs of the last 24 hours (cached)."""
+        dead = self._query(jobs.list_by_ids, [job.id for job in self._find_dead().rows[:limit]])
+        return list(map(self._redactor.redact_fields, dead))
 
     def list_jobs(
-        self, query: JobQuery, after: str | None, limit: int, include: Collection[str] = ("key", "error")
+        self,
+        query: JobQuery,
+        after: str | None,
+        limit: int,
+        include: Collection[str] = ("key", "error"),
+        order: Order = "newest",
     ) -> jobs.JobPage:
         """Return the page of jobs that follows the cursor *after*."""
-        page: jobs.JobPage = self._search(jobs.get_page, query, after=after, limit=limit, private=include)
+        page: jobs.JobPage = self._search(jobs.get_page, query, after=after, limit=limit, private=include, order=order)
         return replace(page, jobs=list(map(self._redactor.redact_fields, page.jobs)))
+
+    def count_states(self, query: JobQuery) -> dict[JobState, int]:
+        """Count the jobs of each state that match the other filters of *query* (cached)."""
+        query = replace(query, states=frozenset())
+        return self._cache.get(query, self.get_max_age().day, lambda: self._search(jobs.count_states, query))
 
     def resolve_id(self, text: str) -> UUID | None:
         """Return the ID of the job whose full or short ID is *text*, if there is exactly one."""
@@ -158,16 +190,16 @@ class Backend:
 
     def list_topic_names(self) -> list[str]:
         """Return the topics that have a live worker or a waiting job (cached)."""
-        return self._cache.get("names", MAX_CHART_CACHE_TTL, lambda: sorted(self._query(stats.known_topics)))
+        return sorted(self._cached(CACHE_TTL, stats.known_topics))
 
     def get_job(self, job_id: UUID, *, for_page: bool = False) -> JobDetails:
         """Return a job or raise `JobNotFound`. If *for_page*, the payload and result are indented and size-limited."""
         max_bytes = MAX_DISPLAYED_BYTES if for_page else None
         return self._query(get_details, job_id, self._redactor, pretty=for_page, max_bytes=max_bytes)
 
-    def find_blocker(self, job_id: UUID) -> Relative | None:
-        """Return the ancestor of a blocked job that has to finish first."""
-        return self._query(find_blocker, job_id)
+    def get_workflow(self, job_id: UUID) -> workflows.Workflow:
+        """Return the jobs that are connected with a job."""
+        return self._query_by_index(workflows.get_workflow, job_id)
 
     def count_jobs(self, query: JobQuery) -> jobs.MatchCounts:
         """Count matching jobs, stopping at `MAX_BULK_JOBS` + 1."""
@@ -273,6 +305,31 @@ class Backend:
         changed = self._change(f"{action}d", subject, user, schedules.set_paused, name, action == "pause")
         return ScheduleChange(changed=changed, job_id=None)
 
+    def _get_volume(self) -> stats.Volume:
+        limit = JOBS_PER_CACHED_SECOND * int(MAX_CACHE_TTL.total_seconds())
+        try:
+            return self._cached(MAX_CACHE_TTL, stats.measure_volume, limit)
+        except QueryTimeout:  # probably a lock, which may soon be released
+            return stats.Volume(0, 0, 0)
+
+    def _count_topics(self, topics: tuple[str, ...]) -> list[stats.TopicOverview]:
+        day = None
+        if self._get_volume().last_day > stats.MAX_EXACT_JOBS:
+            with suppress(QueryTimeout):
+                day = self.get_throughput(*DAY_BUCKETS)
+        max_age = self.get_max_age()
+        counts = self._cached(max_age.hour if day else max_age.day, stats.overview_counts, topics, last_day=day is None)
+        overview = partial(self._query, stats.topic_overview, topics, counts, day)
+        return list(map(self._redact_topic, self._cache.get(("topics", topics), CACHE_TTL, overview)))
+
+    def _find_dead(self) -> stats.DeadJobs:
+        """Return the dead jobs of the last day. As part of a cache key, they make the entry expire with them."""
+        return self._cached(self.get_max_age().day, stats.find_dead)
+
+    def _cached(self, ttl: timedelta, function: Callable[..., _T], *args: Hashable, **kwargs: Hashable) -> _T:
+        key = (function, *args, *kwargs.items())
+        return self._cache.get(key, ttl, lambda: self._query_by_index(function, *args, **kwargs))
+
     def _change(self, event: str, subject: str, user: str, action: Callable[..., _T], *args: object) -> _T:
         """Call and audit an *action* on a topic or schedule. Its result is false if it changed nothing."""
         counts = bulk.BulkResult()
@@ -331,6 +388,8 @@ class Backend:
             raise InvalidQuery("key: Masked fields cannot be searched")
         if query.error is not None and self._redactor.covers(["last_error"]):
             raise InvalidQuery("error: Masked fields cannot be searched")
+        if query.error_group is not None and self._redactor.covers(["last_error"]):
+            raise InvalidQuery("error_group: Masked fields cannot be searched")
         for path, value in query.payload:
             if self._redactor.covers(["payload", *path.split(".")]):
                 raise InvalidQuery(f"payload.{path:.80}: Masked fields cannot be searched")
@@ -348,6 +407,16 @@ class Backend:
     def _query(self, function: Callable[..., _T], *args: object, **kwargs: object) -> _T:
         with _translate_errors():
             return function(self._transaction, *args, timeout=self._timeout, **kwargs)
+
+    def _query_by_index(self, function: Callable[..., _T], *args: object, **kwargs: object) -> _T:
+        @contextmanager
+        def transaction() -> Iterator[Connection]:
+            with self._transaction() as connection:
+                connection.execute(prefer_indexes())
+                yield connection
+
+        with _translate_errors():
+            return function(transaction, *args, timeout=self._timeout, **kwargs)
 
     @contextmanager
     def _transaction(self, timeout: timedelta | None = None) -> Iterator[Connection]:
@@ -388,7 +457,7 @@ class Cache:
                 try:
                     entry.value = compute()
                 except QueryTimeout as error:
-                    entry.value = error
+                    entry.value, ttl = error, min(ttl, MAX_TIMEOUT_TTL)
                 except DatabaseUnavailableError as error:
                     entry.value, ttl = error, CACHE_TTL
                 entry.expires_at = self._clock() + ttl.total_seconds()
@@ -436,8 +505,8 @@ def _translate_errors() -> Iterator[None]:
         raise DatabaseUnavailableError(message, format_error(error)) from error
 
 
-def _chart_cache_ttl(bucket_width: timedelta) -> timedelta:
-    return min(max(bucket_width / _REFRESHES_PER_BUCKET, CACHE_TTL), MAX_CHART_CACHE_TTL)
+def _ttl_for(jobs_read: int) -> timedelta:
+    return min(max(timedelta(seconds=jobs_read // JOBS_PER_CACHED_SECOND), CACHE_TTL), MAX_CACHE_TTL)
 
 
 def _describe_selection(selection: _Selection) -> str:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final, TypeAlias
 
+from sqlalchemy_brooq.admin.backlog import MINUTE, Backlog
 from sqlalchemy_brooq.admin.durations import Durations
 from sqlalchemy_brooq.admin.stats import Throughput
 from sqlalchemy_brooq.web.formatting import format_duration, format_time
@@ -27,14 +28,14 @@ _Counts: TypeAlias = Mapping[str, Sequence[int]]
 
 
 class Chart:
-    """Finished jobs over time, summed over all topics.
+    """Finished jobs over time, of one *topic* or summed over all.
 
     Dead jobs are plotted on a separate scale, because even one in a thousand matters.
     """
 
-    def __init__(self, title: str, throughput: Throughput) -> None:
+    def __init__(self, title: str, throughput: Throughput, topic: str | None = None) -> None:
         starts, width = throughput.bucket_starts, timedelta(seconds=throughput.width_seconds)
-        counts = _sum_topics(throughput, list(throughput.topics))
+        counts = _sum_topics(throughput, list(throughput.topics) if topic is None else [topic])
         self.title = title
         self.buckets = [
             _Bucket(index, start, start + width, *(counts[state][index] for state in _STATES))
@@ -48,6 +49,20 @@ class Chart:
         self.is_empty = not peak.total
         if peak.total:
             self.summary += f"; peak of {peak.total:,} per {format_duration(width)} at {format_time(peak.start)} UTC"
+
+
+class BacklogChart:
+    """A line for the enqueued jobs over bars for the finished ones. Where it is above them, the backlog has grown."""
+
+    def __init__(self, backlog: Backlog) -> None:
+        labels = [_format_interval(start, start + MINUTE) for start in backlog.minutes]
+        self.buckets = list(zip(labels, backlog.enqueued, backlog.finished, strict=True))
+        self.maximum = round_up_axis(max(*backlog.enqueued, *backlog.finished))
+        self.paths = _stack_bars({"finished": backlog.finished}, self.maximum)
+        heights = [round(HEIGHT * (1 - count / self.maximum), 1) for count in backlog.enqueued]
+        self.line = f"M0 {heights[0]:g}" + "".join(f"V{height:g}h1" for height in heights)
+        self.ticks = _ticks(backlog.minutes, MINUTE)
+        self.summary = _summarize("Last hour", {"enqueued": backlog.enqueued, "finished": backlog.finished})
 
 
 class DurationChart:
@@ -133,8 +148,9 @@ def _format_interval(start: datetime, end: datetime) -> str:
 
 def _sum_topics(throughput: Throughput, topics: Sequence[str]) -> _Counts:
     selected = [throughput.topics[topic] for topic in topics if topic in throughput.topics]
-    buckets = range(len(throughput.bucket_starts))
-    return {state: [sum(getattr(series, state)[i] for series in selected) for i in buckets] for state in _STATES}
+    zeros = [0] * len(throughput.bucket_starts)
+    series = {state: [zeros, *(getattr(each, state) for each in selected)] for state in _STATES}
+    return {state: [sum(bucket) for bucket in zip(*counts, strict=True)] for state, counts in series.items()}
 
 
 def _tallest_stack(counts: _Counts) -> int:

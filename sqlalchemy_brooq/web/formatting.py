@@ -24,6 +24,9 @@ FILTERS: Final[dict[str, Callable[..., Any]]] = {"iso": format_iso, "pluralize":
 _NO_VALUE: Final = "\N{EN DASH}"
 _INDENTATION: Final = re.compile(r"\n *")
 _MIN_FRACTION: Final = 0.001
+_MIN_WHOLE_RATE: Final = 100
+_MIN_ESTIMATE: Final = timedelta(minutes=1)
+_MAX_ESTIMATE: Final = timedelta(days=365)
 # Control, format (including bidirectional overrides), surrogate, private use, unassigned, line and paragraph separator.
 _INVISIBLE_CATEGORIES: Final = frozenset({"Cc", "Cf", "Cs", "Co", "Cn", "Zl", "Zp"})
 
@@ -38,6 +41,31 @@ def _filter(function: _F) -> _F:
 def format_number(value: float) -> str:
     """Format a number with thousands separators."""
     return f"{value:,}" if isinstance(value, int) else f"{value:,.1f}"
+
+
+@_filter
+def format_rate(value: float) -> str:
+    """Format an average with about three digits: ``1,204``, ``12.5``, ``0.04``."""
+    return f"{value:,.0f}" if value >= _MIN_WHOLE_RATE else f"{round(value, 2):.3g}"
+
+
+@_filter
+def format_speed(per_second: float) -> str:
+    """Format a speed in the shortest unit of time in which it is at least 1: ``12.5 per minute``."""
+    for unit, seconds in (("second", 1), ("minute", 60)):
+        if per_second * seconds >= 1:
+            return f"{format_rate(per_second * seconds)} per {unit}"
+    return f"{format_rate(per_second * 3600)} per hour"
+
+
+@_filter
+def format_estimate(seconds: float) -> str:
+    """Format an estimated duration without false precision: ``under a minute``, ``about 1h 20m``."""
+    if seconds < _MIN_ESTIMATE.total_seconds():
+        return "under a minute"
+    if seconds > _MAX_ESTIMATE.total_seconds():
+        return "over a year"
+    return f"about {format_duration(timedelta(minutes=round(seconds / 60)))}"
 
 
 @_filter
@@ -143,6 +171,13 @@ def first_line(value: str, max_length: int = 160) -> str:
     """Return the first line of *value*, with an ellipsis if anything was cut."""
     line = value.strip().partition("\n")[0][:max_length]
     return line if line == value.strip() else line.rstrip() + "…"
+
+
+@_filter
+def shorten(name: str, max_length: int) -> str:
+    """Return the end of a dotted *name*, which tells it from similar ones, for SVG text that cannot contain markup."""
+    visible = "".join("\N{REPLACEMENT CHARACTER}" if _is_invisible(character) else character for character in name)
+    return visible if len(visible) <= max_length else "…" + visible[1 - max_length :]
 
 
 @_filter

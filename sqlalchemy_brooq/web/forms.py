@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
 from pydantic import BaseModel, Field, NonNegativeInt
@@ -21,6 +21,22 @@ ANY_TIME: Final = "all"
 MAX_CURSORS: Final = 12
 """How many pages back the "Previous" link works."""
 _CLOCK_PREFIXES: Final = {"changed": "", "created": "created_", "ended": "ended_"}
+_CLOCK_LABELS: Final = {"created": "Enqueued", "ended": "Finished"}
+WAITING_LABELS: Final = {
+    "ready": "for a worker (ready)",
+    "scheduled": "for its time (scheduled)",
+    "blocked": "for its parents (blocked)",
+    "message": "for a message",
+}
+
+
+class Chip(NamedTuple):
+    """An active filter, with the query parameters of the search without it."""
+
+    name: str
+    label: str
+    value: str
+    params_without: dict[str, Any]
 
 
 class SearchForm(BaseModel):
@@ -32,6 +48,7 @@ class SearchForm(BaseModel):
     key: str = ""
     error: str = ""
     error_type: str = ""
+    error_group: str = ""
     path: str = ""
     value: str = ""
     clock: str = ""
@@ -41,6 +58,7 @@ class SearchForm(BaseModel):
     since: str = ""
     until: str = ""
     states: list[str] = Field([], alias="state")
+    order: str = ""
 
     @classmethod
     def parse(cls, fields: MultiDict[str, str]) -> Self:
@@ -62,9 +80,37 @@ class SearchForm(BaseModel):
         """`within`, if it is a duration."""
         return "" if self.within == ANY_TIME else self.within
 
-    def params_within(self, within: str) -> dict[str, Any]:
-        """Return the query parameters of this search for another period."""
-        return {name: value for name, value in self.params.items() if name != "since"} | {"within": within}
+    @property
+    def has_filters(self) -> bool:
+        """Whether the search is for anything less than all jobs."""
+        return bool(self.params.keys() - {"order"})
+
+    def params_with(self, **changes: object) -> dict[str, Any]:
+        """Return the query parameters of this search with *changes*. ``None`` removes a parameter."""
+        return {name: value for name, value in (self.params | changes).items() if value is not None}
+
+    def chips(self) -> list[Chip]:
+        """Return the active filters. The search text and a single state are left to the search field and the tabs."""
+        clock = _CLOCK_LABELS.get(self.clock, "Last changed")
+        period = "any time" if self.within == ANY_TIME else self.within and f"last {self.within}"
+        filters = {
+            ("topic",): ("Topic", self.topic),
+            ("error_group",): ("Error like", self.error_group),
+            ("state",): ("State", " or ".join(self.states) if len(self.states) > 1 else ""),
+            ("waiting",): ("Waiting", WAITING_LABELS.get(self.waiting, self.waiting)),
+            ("error",): ("Error contains", self.error),
+            ("error_type",): ("Exception type", self.error_type),
+            ("key",): ("Key", self.key),
+            ("path", "value"): ("Payload", self.path and f"{self.path} = {self.value}"),
+            ("within",): (clock, period),
+            ("since",): (f"{clock} from", self.since.replace("T", " ")),
+            ("until",): (f"{clock} until", self.until.replace("T", " ")),
+        }
+        return [
+            Chip(names[0], label, value, self.params_with(**dict.fromkeys(names)))
+            for names, (label, value) in filters.items()
+            if value
+        ]
 
     @property
     def cancelable_states(self) -> frozenset[JobState]:
@@ -80,12 +126,16 @@ class SearchForm(BaseModel):
     @property
     def retryable_states(self) -> frozenset[JobState]:
         """The states that running all matches now applies to: only ``failed`` unless states are selected."""
-        if self.clock == "ended" or self.waiting in ("ready", "blocked"):
+        if self.clock == "ended" or self.waiting in ("ready", "blocked", "message"):
             return frozenset()
         return CLAIMABLE.intersection(self.states or [JobState.FAILED])
 
     def to_query(self) -> JobQuery:
         """Return the query, or raise `InvalidQuery`."""
+        return self.to_search().to_query()
+
+    def to_search(self) -> JobSearch:
+        """Return the validated fields, or raise `InvalidQuery`."""
         prefix = _CLOCK_PREFIXES.get(self.clock or "changed")
         if prefix is None:
             raise InvalidQuery("clock: Input should be 'changed', 'created' or 'ended'")
@@ -102,11 +152,13 @@ class SearchForm(BaseModel):
             "key": self.key,
             "error": self.error,
             "error_type": self.error_type,
+            "error_group": self.error_group,
+            "order": self.order,
             "payload": {self.path: self.value} if self.path else {},
             f"{prefix}since": self.age or _assume_utc(self.since),
             f"{prefix}until": _assume_utc(self.until),
         }
-        return validate(JobSearch, {name: value for name, value in search.items() if value}).to_query()
+        return validate(JobSearch, {name: value for name, value in search.items() if value})
 
 
 class BulkForm(SearchForm):

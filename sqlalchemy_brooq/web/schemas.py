@@ -18,7 +18,7 @@ from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
 from sqlalchemy_brooq.admin.topics import TopicHolds
 from sqlalchemy_brooq.config import MAX_INTEGER, parse_rate
-from sqlalchemy_brooq.db.sql.jobs import Waiting
+from sqlalchemy_brooq.db.sql.jobs import Order, Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH
 from sqlalchemy_brooq.states import JobState
@@ -139,10 +139,13 @@ class RequestModel(BaseModel):
 class _JobFilter(RequestModel):
     topics: list[_Name] = Field([], min_length=1, description="Only jobs with one of these topics. Omit it for all.")
     states: list[Any] = []
-    waiting: Waiting | None = Field(None, description="Only waiting jobs that are ready, scheduled or blocked.")
+    waiting: Waiting | None = Field(
+        None, description="Only jobs that are ready, scheduled, blocked or wait for a message."
+    )
     key: _Name | None = Field(None, description="Only jobs that hold this idempotency or unique key.")
     error_type: _Name | None = Field(None, description="Only jobs whose last error has this exception type.")
     error: _Name | None = Field(None, description="Only jobs whose last error contains this text. Case matters.")
+    error_group: _Name | None = Field(None, description="Only jobs of this group from the list of failures.")
     since: _TimeBound | None = Field(None, description="Only jobs last changed since this timestamp or age.")
     until: _TimeBound | None = Field(None, description="Only jobs last changed before this timestamp or age.")
     created_since: _TimeBound | None = Field(None, description="Only jobs enqueued since this timestamp or age.")
@@ -161,6 +164,7 @@ class _JobFilter(RequestModel):
             key=self.key,
             error_type=self.error_type,
             error=self.error,
+            error_group=self.error_group,
             payload=tuple(self.payload.items()),
             **{name: value for name, value in self if name.endswith(("since", "until"))},
         )
@@ -178,6 +182,7 @@ class JobSearch(_FinishedJobFilter):
     states: list[JobState] = Field([], alias="state", description="Only jobs in one of these states.")
     q: _Name | None = Field(None, description="Only jobs with this ID, short ID, key, payload value or error text.")
     any_time: bool = Field(default=False, description="Search finished jobs of any age, not only of the last day.")
+    order: Order = Field("newest", description="Which jobs come first.")
     include: list[Literal["key", "error", "payload", "result"]] = Field([], description="Additional fields to return.")
     limit: int = Field(50, ge=1, le=500, description="The page size.")
     after: _Name | None = Field(None, description="The `next` cursor of the previous page.")
@@ -305,7 +310,7 @@ class TopicParams(RequestModel):
 class FailureParams(RequestModel):
     """The parameters of a list of failures."""
 
-    topic: _Name | None = Field(None, description="Only this topic, with a group for each message.")
+    topic: _Name | None = Field(None, description="Only this topic.")
 
 
 class ScheduleSearch(RequestModel):

@@ -54,6 +54,9 @@ def iter_events(job: JobView, max_attempts: int | None = None) -> Iterator[Event
         yield Event("Ready", job.available_at, f"waiting for a worker ({format_duration(job.waited)})")
     elif job.is_blocked:
         yield Event("Blocked", detail="waiting for its parents", is_upcoming=True)
+    elif job.awaited_messages:
+        detail = f"in {format_duration(job.available_at - job.as_of)}, unless a message arrives"
+        yield Event("Stops waiting", job.available_at, detail, is_upcoming=True)
     elif job.state in CLAIMABLE:
         title = "Scheduled" if job.claimed_at is None else "Continues"
         if job.state is JobState.FAILED:

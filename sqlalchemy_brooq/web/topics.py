@@ -15,11 +15,15 @@ from sqlalchemy_brooq.web.formatting import format_duration
 
 LATE_SECONDS: Final = 60
 """The latency from which a topic is late."""
+SERIOUS_FAILURES: Final = 10
+SERIOUS_FAILURE_SHARE: Final = 0.1
+"""A topic is in danger if at least that many jobs, and this share of those of the last hour, are failed or dead."""
 _URGENCY: Final = ("no worker", "paused", "held", "late", "failing")
 _COUNT_FILTERS: Final[dict[str, dict[str, Any]]] = {
     "ready": {"waiting": "ready"},
     "scheduled": {"state": "pending", "waiting": "scheduled"},
     "blocked": {"waiting": "blocked"},
+    "awaiting_message": {"waiting": "message"},
     "processing": {"state": "processing"},
     "failed": {"state": "failed"},
     "done_hour": {"state": "done", "clock": "ended", "within": "1h"},
@@ -52,11 +56,15 @@ class TopicRow:
         self.ready = counts.ready
         self.latency = counts.oldest_ready_seconds
         self.processing = counts.in_flight
-        self.scheduled = None if counts.scheduled is None else counts.scheduled - (counts.failed_scheduled or 0)
+        self.awaiting_message = counts.awaiting_message
+        self.scheduled = counts.scheduled
+        if self.scheduled:
+            self.scheduled -= (counts.failed_scheduled or 0) + (counts.awaiting_message or 0)
         self.blocked = counts.blocked
         self.failed = counts.failed
         self.done_hour, self.dead_hour = hour.get("done"), hour.get("dead")
         self.done_day, self.dead_day = day.get("done"), day.get("dead")
+        self.is_day_estimated = counts.is_last_day_estimated
         self.failure_rate = counts.failure_share_last_hour
         self.unreplayed = max((self.dead_hour or 0) - (counts.replayed_last_hour or 0), 0)
         self.is_late = not self.is_stopped and (self.latency or 0) >= LATE_SECONDS
@@ -76,13 +84,17 @@ class TopicRow:
             troubles.append(Trouble("late", "warning", f"ready for {format_duration(self.latency)}"))
         failures = {"dead": self.unreplayed, "failed": self.failed}
         if detail := ", ".join(f"{count:,} {state}" for state, count in failures.items() if count):
-            troubles.append(Trouble("failing", "danger" if self.unreplayed else "warning", detail))
+            troubles.append(Trouble("failing", "danger" if self._is_failing_badly() else "warning", detail))
         return troubles
+
+    def _is_failing_badly(self) -> bool:
+        failures = self.unreplayed + (self.failed or 0)
+        return failures >= SERIOUS_FAILURES and failures / (failures + (self.done_hour or 0)) >= SERIOUS_FAILURE_SHARE
 
 
 @dataclass(frozen=True, slots=True)
 class TopicOrder:
-    """The order of the table. Without a `column`, topics in trouble come first."""
+    """The order of the table. Without a `column`, topics in trouble come first, the worst at the top."""
 
     column: str | None = None
     descending: bool = False
@@ -119,8 +131,12 @@ def counted_jobs_url(count: str, topic: str | None) -> str:
     return url_for("views.jobs", topic=topic, **_COUNT_FILTERS[count])
 
 
-def _urgency(row: TopicRow) -> tuple[int, int]:
+def _urgency(row: TopicRow) -> tuple[int, int, int]:
+    """Sort by the level of the trouble, then by the number of jobs that it affects, and then by its kind."""
     if not row.troubles:
-        return len(_URGENCY), 0
-    affected_jobs = (row.ready or 0) + (row.failed or 0) + row.unreplayed
-    return _URGENCY.index(row.troubles[0].label), -affected_jobs
+        return 2, 0, 0
+    is_in_danger = any(trouble.level == "danger" for trouble in row.troubles)
+    affected_jobs = (row.failed or 0) + row.unreplayed
+    if row.unserved or row.is_stopped or row.is_late:
+        affected_jobs += row.ready or 0
+    return 0 if is_in_danger else 1, -affected_jobs, _URGENCY.index(row.troubles[0].label)

@@ -5,6 +5,7 @@ Every page works without JavaScript. Sections that update live are partial templ
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -17,19 +18,21 @@ from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.admin import stats
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, MatchCounts, QueryTimeout
+from sqlalchemy_brooq.admin import backlog, stats
+from sqlalchemy_brooq.admin.details import JobDetails
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, JobQuery, MatchCounts, QueryTimeout
 from sqlalchemy_brooq.admin.topics import TopicStatus
+from sqlalchemy_brooq.admin.workflows import Workflow
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
-from sqlalchemy_brooq.web import charts, formatting, timeline
+from sqlalchemy_brooq.web import charts, formatting, graph, steps, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
-from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, TooManyJobsError, current_backend
+from sqlalchemy_brooq.web.backend import DAY_BUCKETS, MAX_BULK_JOBS, TooManyJobsError, current_backend
 from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
-from sqlalchemy_brooq.web.forms import BulkForm, LimitsForm, Pagination, SearchForm
+from sqlalchemy_brooq.web.forms import WAITING_LABELS, BulkForm, LimitsForm, Pagination, SearchForm
 from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, TopicParams, validate
 from sqlalchemy_brooq.web.topics import TopicOrder, TopicRow, counted_jobs_url
 
@@ -51,7 +54,10 @@ _TOPIC_MESSAGES: Final = {
     "limited": "Override saved. Workers obey it within two seconds.",
     "cleared": "Override cleared. The limits in the code apply again.",
 }
-_CHART_BUCKETS: Final = {"hour": (timedelta(hours=1), 60), "day": (timedelta(days=1), 48)}
+_CHART_BUCKETS: Final = {"hour": (timedelta(hours=1), 60), "day": DAY_BUCKETS}
+_LIST_INTERVAL: Final = timedelta(seconds=5)
+_WORKFLOW_JOBS_PER_SECOND: Final = 100
+"""A job's page is refreshed less often if its workflow is large: after a second for each this many jobs."""
 
 _GetContext = Callable[..., dict[str, Any]]
 
@@ -65,6 +71,7 @@ def _configure_templates(state: BlueprintSetupState) -> None:
     environment.filters.update(formatting.FILTERS)
     environment.tests["timeout"] = lambda value: isinstance(value, QueryTimeout)
     environment.globals.update(
+        BacklogChart=charts.BacklogChart,
         Chart=charts.Chart,
         DurationChart=charts.DurationChart,
         Sparkline=charts.Sparkline,
@@ -76,6 +83,7 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         active_states=CLAIMABLE | HELD,
         terminal_states=TERMINAL,
         bar_width=timeline.BAR_WIDTH,
+        line_height=graph.LINE_HEIGHT,
         max_bulk_jobs=MAX_BULK_JOBS,
         max_reason_length=MAX_REASON_LENGTH,
         max_due_count=stats.MAX_DUE_COUNT,
@@ -83,6 +91,8 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         max_failure_groups=stats.MAX_FAILURE_GROUPS,
         topics_per_page=TOPICS_PER_PAGE,
         too_large=TOO_LARGE,
+        recent_minutes=backlog.RECENT_MINUTES,
+        waiting_labels=WAITING_LABELS,
     )
 
 
@@ -103,7 +113,7 @@ def _live_section(name: str, rule: str) -> Callable[[_GetContext], _GetContext]:
 @views.get("/")
 def overview() -> str:
     """Show the statistics, charts, running jobs, failures and dead jobs."""
-    context = _summary_context() | _running_context() | _failures_context() | _dead_context()
+    context = _summary_context() | _activity_context() | _running_context() | _failures_context() | _dead_context()
     return render_template("overview.html", **context)
 
 
@@ -152,7 +162,7 @@ def jobs() -> ResponseReturnValue:
             if job_id := current_backend().resolve_id(form.q or form.key):
                 return redirect(url_for(".job", job_id=job_id))
     try:
-        return render_template("jobs.html", **_results_context(), **_topic_names_context(form.q))
+        return render_template("jobs.html", **_list_context(), **_topic_names_context(form.q))
     except InvalidQuery as error:
         return render_template("jobs.html", form=form, error=str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
 
@@ -284,6 +294,7 @@ def _summary_context() -> dict[str, Any]:
         "requested_page": request.args.get("page", type=int),
         "holders": _catch_timeout(backend.list_holders),
         "invalid_schedules": _catch_timeout(backend.list_invalid_schedules),
+        **_backlog_context(backend.list_topics),
         **_activity_context(),
     }
 
@@ -296,6 +307,7 @@ def _topic_context() -> dict[str, Any]:
         "row": _catch_timeout(lambda: TopicRow(backend.count_topic(name))),
         "status": _catch_timeout(backend.get_topic_status, name),
         "is_valid_topic": _is_valid_topic(name),
+        **_backlog_context(lambda: [backend.count_topic(name)]),
     }
 
 
@@ -308,9 +320,12 @@ def _durations_context() -> dict[str, Any]:
 
 @_live_section("activity", "/parts/activity")
 def _activity_context() -> dict[str, Any]:
-    name, query = _read_optional_topic(), current_backend().get_throughput
-    periods = {f"last_{period}": _catch_timeout(query, *size, name) for period, size in _CHART_BUCKETS.items()}
-    return {"topic": name, **periods}
+    backend = current_backend()
+    return {
+        "topic": _read_optional_topic(),
+        "last_hour": _catch_timeout(lambda: backend.get_traffic().throughput),
+        "last_day": _catch_timeout(backend.get_throughput, *DAY_BUCKETS),
+    }
 
 
 @_live_section("running", "/parts/running")
@@ -334,7 +349,11 @@ def _retention_context() -> dict[str, Any]:
 @_live_section("workers", "/workers/part")
 def _workers_context() -> dict[str, Any]:
     backend = current_backend()
-    return {"workers": _catch_timeout(backend.list_workers), "topics": _catch_timeout(backend.list_topics)}
+    return {
+        "workers": _catch_timeout(backend.list_workers),
+        "holders": _catch_timeout(backend.list_holders),
+        "unserved": _catch_timeout(backend.list_unserved),
+    }
 
 
 @_live_section("dead", "/parts/dead")
@@ -343,19 +362,42 @@ def _dead_context() -> dict[str, Any]:
     return {"dead_jobs": dead_jobs, "limit": _OVERVIEW_LIST_SIZE}
 
 
+@_live_section("tabs", "/jobs/tabs")
+def _tabs_context(page: object = None) -> dict[str, Any]:
+    backend, form = current_backend(), SearchForm.parse(request.args)
+    query, max_age = form.to_query(), backend.get_max_age()
+    counts: object
+    if isinstance(page, QueryTimeout):
+        counts = page
+    elif (
+        isinstance(page, JobPage) and query.is_expensive and not (query.states or page.next or "after" in request.args)
+    ):
+        # The page has all matches, so a slow search need not run twice.
+        found = Counter(job.state for job in page.jobs)
+        counts = {state: found[state] for state in JobState if state in query.possible_states}
+    else:
+        counts = _catch_timeout(backend.count_states, query)
+    return {
+        "form": form,
+        "max_age": max_age,
+        "state_counts": counts,
+        "are_tabs_live": not query.is_expensive and max_age.day <= _LIST_INTERVAL,
+    }
+
+
 @_live_section("results", "/jobs/part")
 def _results_context() -> dict[str, Any]:
-    form = SearchForm.parse(request.args)
-    pagination, query = Pagination.parse(request.args), form.to_query()
-    page = _catch_timeout(current_backend().list_jobs, query, pagination.cursor, PAGE_SIZE, ("key", "error", "payload"))
-    has_pages = isinstance(page, JobPage) and (page.next or pagination.cursor)
+    form, pagination = SearchForm.parse(request.args), Pagination.parse(request.args)
+    search, include = form.to_search(), ("key", "error", "payload")
+    query = search.to_query()
+    page = _catch_timeout(current_backend().list_jobs, query, pagination.cursor, PAGE_SIZE, include, search.order)
     return {
         "form": form,
         "query": query,
         "pagination": pagination,
         "page": page,
-        "matches": _catch_timeout(current_backend().count_jobs, query) if has_pages else None,
-        "is_live": not query.is_expensive,
+        "page_size": PAGE_SIZE,
+        "is_live": _is_cheap(query),
     }
 
 
@@ -363,14 +405,13 @@ def _results_context() -> dict[str, Any]:
 def _job_context(job_id: UUID) -> dict[str, Any]:
     details = current_backend().get_job(job_id, for_page=True)
     max_attempts = current_app.extensions["brooq.max_attempts"](details.topic)
-    parent_id = details.reason.job_id if details.reason and details.reason.code == "blocked" else None
-    is_indirect = any(parent.id == parent_id and parent.is_blocked for parent in details.parents.jobs)
     return {
         "job": details,
-        "blocker": _catch_timeout(current_backend().find_blocker, parent_id) if is_indirect else None,
         "attempts": timeline.describe_attempts(details, max_attempts),
         "events": timeline.iter_events(details, max_attempts),
         "segments": timeline.build_segments(details),
+        "step_entries": steps.build_entries(details),
+        **_workflow_context(details),
     }
 
 
@@ -378,6 +419,49 @@ def _job_context(job_id: UUID) -> dict[str, Any]:
 def _schedules_context() -> dict[str, Any]:
     search = validate(ScheduleSearch, _schedule_params())
     return {"params": _schedule_params(), "page": _catch_timeout(current_backend().list_schedules, search)}
+
+
+def _backlog_context(count_topics: Callable[[], list[stats.TopicOverview]]) -> dict[str, Any]:
+    backend = current_backend()
+    return {
+        "backlog": _catch_timeout(lambda: backlog.Backlog(backend.get_traffic(), count_topics())),
+        "max_age": backend.get_max_age(),
+    }
+
+
+def _workflow_context(details: JobDetails) -> dict[str, Any]:
+    """Return the graph of a job's workflow, if it has one, and the seconds between refreshes of its page."""
+    has_relatives = details.parents.jobs or details.children.jobs or details.replays or details.replayed_by
+    workflow = _catch_timeout(current_backend().get_workflow, details.id) if has_relatives else None
+    interval = 15 if details.state in TERMINAL else 2
+    if isinstance(workflow, QueryTimeout):
+        return {"workflow": workflow, "interval": 60}
+    if not isinstance(workflow, Workflow) or len(workflow.jobs) <= 1:
+        return {"workflow": None, "interval": interval}
+    return {
+        "workflow": workflow,
+        "graph": graph.Graph(workflow, details.id),
+        "blocker": workflow.find_blocker(details.id),
+        "interval": max(interval, len(workflow.jobs) // _WORKFLOW_JOBS_PER_SECOND),
+    }
+
+
+def _list_context() -> dict[str, Any]:
+    context = _results_context()
+    return context | _tabs_context(context["page"]) | {"group_error": _first_error(context["page"])}
+
+
+def _is_cheap(query: JobQuery) -> bool:
+    """Return whether a list may be refreshed. With a filter, it may have to read all finished jobs of its period."""
+    if query.is_expensive:
+        return False
+    reads_history = query != JobQuery() and query.possible_states & TERMINAL
+    return not reads_history or current_backend().get_max_age().day <= _LIST_INTERVAL
+
+
+def _first_error(page: object) -> str | None:
+    """Return an example of the errors on *page*. It names the filter for a group of failures, whose ID is a hash."""
+    return page.jobs[0].last_error if isinstance(page, JobPage) and page.jobs else None
 
 
 def _topic_names_context(search: str) -> dict[str, Any]:
@@ -431,7 +515,9 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     hooks: object = matches.hooks if form.action == "cancel" and isinstance(matches, MatchCounts) else 0
     if form.action == "cancel" and form.ids and not form.everything:
         hooks = _catch_timeout(current_backend().count_hooks, form.ids)
-    return render_template("bulk_confirm.html", form=form, query=query, matches=matches, hooks=hooks, error=error)
+    page = _catch_timeout(current_backend().list_jobs, query, None, 1) if query and form.error_group else None
+    context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _first_error(page)}
+    return render_template("bulk_confirm.html", form=form, error=error, **context)
 
 
 def _read_attribution() -> Attribution:

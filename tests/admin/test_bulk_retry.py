@@ -136,7 +136,7 @@ def test_masked_errors_cannot_be_searched(engine: Engine, mask: str) -> None:
         ("jobs --until 2h", "--until: expected a timestamp"),
         ("jobs --until 0001-01-01T00:00+14:00", "--until: expected a timestamp"),
         ("jobs --since 2026-12-01T09:00Z --until 2026-12-01T10:00+01:00", "--since must be before --until"),
-        ("jobs --waiting ready --state dead", "only pending and failed jobs can be ready"),
+        ("jobs --waiting ready --state dead", "--waiting applies only to pending and failed jobs"),
         ("retry", "pass either job IDs or filters"),
         ("retry --state dead", "only pending and failed jobs can be retried: use replay"),
         ("retry --ended-within 1h", "only pending and failed jobs can be retried"),

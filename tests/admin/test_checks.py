@@ -46,7 +46,7 @@ def test_healthy_database_passes(engine: Engine) -> None:
     assert {finding.level for finding in findings} == {Level.OK}
     assert [finding.check for finding in findings] == [
         *("database", "version", "clock", "schema", "indexes", "privileges", "claim", "topics"),
-        *("workers", "ready jobs", "leases", "requeues", "schedules"),
+        *("workers", "ready jobs", "leases", "gone workers", "requeues", "schedules"),
         *("autovacuum", "dead rows", "old transactions", "wake-up"),
     ]
 
@@ -330,6 +330,14 @@ def test_unreaped_leases(engine: Engine) -> None:
     assert findings_for(engine, "leases", reaper_period=timedelta(minutes=5)) == []
 
 
+def test_jobs_whose_worker_is_gone(engine: Engine) -> None:
+    insert_jobs(engine, "processing", count=2)
+
+    assert single_problem(engine, "gone workers").text == "the worker of 2 processing jobs is gone: 'w1'"
+    insert_worker(engine)
+    assert findings_for(engine, "gone workers") == []
+
+
 # -- checks that fail
 
 
@@ -356,6 +364,7 @@ def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -
         ("workers", Level.UNKNOWN),
         ("ready jobs", Level.UNKNOWN),
         ("leases", Level.UNKNOWN),
+        ("gone workers", Level.UNKNOWN),
         ("requeues", Level.UNKNOWN),
         ("schedules", Level.UNKNOWN),
     ]

@@ -217,7 +217,8 @@ def test_details_of_jobs_that_a_worker_ran(engine: Engine, api: ApiClient, make_
     job = api.get(f"jobs/{first}")
 
     assert (job["reason"]["code"], job["headers"]) == ("retry", {"tenant": "acme"})
-    assert (job["progress"], job["steps"][0]["result"]) == ({"done": 1, "total": 2, "message": "fetched"}, {"rows": 3})
+    assert job["progress"].items() >= {"done": 1, "total": 2, "message": "fetched", "seconds_left": None}.items()
+    assert job["steps"][0]["result"] == {"rows": 3}
     assert all(job["errors"][0].values())
     assert 'raise KeyError("k3")' in job["errors"][0]["traceback"]
     assert [reason(api, job_id)["job_id"] for job_id in (second, child)] == [str(first)] * 2

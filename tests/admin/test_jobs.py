@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 from sqlalchemy import Connection, Engine, text
 
-from sqlalchemy_brooq.admin import jobs
+from sqlalchemy_brooq.admin import jobs, stats
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout, RelatedJob
 from sqlalchemy_brooq.admin.redact import RawJson, Redactor, to_json
@@ -464,7 +464,7 @@ def test_searches_time_out(engine: Engine) -> None:
         with pytest.raises(QueryTimeout, match="the query took longer"):
             jobs.count_jobs(transactions_on(engine), JobQuery(), limit=1, timeout=timeout)
         with pytest.raises(QueryTimeout, match="took longer"):
-            jobs.list_dead(transactions_on(engine), limit=1, timeout=timeout)
+            stats.find_dead(transactions_on(engine), timeout=timeout)
 
 
 def test_running_and_dead_list_order(engine: Engine) -> None:
@@ -478,8 +478,9 @@ def test_running_and_dead_list_order(engine: Engine) -> None:
     insert_jobs(engine, "dead", topic="long ago", updated_at="now() - interval '2 days'")
 
     in_flight = jobs.list_running(transactions_on(engine), limit=4, timeout=TIMEOUT)
-    died = jobs.list_dead(transactions_on(engine), limit=4, timeout=TIMEOUT)
+    dead = stats.find_dead(transactions_on(engine), timeout=TIMEOUT).rows
+    died = jobs.list_by_ids(transactions_on(engine), [job.id for job in dead[:4]], timeout=TIMEOUT)
 
     assert "".join(job.topic for job in in_flight) == "abcd"
     assert "".join(job.topic for job in died) == "edcb"
-    assert len(jobs.list_dead(transactions_on(engine), limit=10, timeout=TIMEOUT)) == 5
+    assert len(dead) == 5

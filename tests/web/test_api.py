@@ -45,6 +45,7 @@ def test_list_topics(engine: Engine, api: ApiClient) -> None:
     unknown = {"failure_share_last_hour": None, "failure_share_last_day": None, "pause": None, "override": None}
     counts = {"ready": 4, "scheduled": 1, "blocked": 0, "in_flight": 0, "failed": 1, "paused": False, "unserved": True}
     counts |= {"failed_scheduled": 0, "replayed_last_hour": 0, "held": False, "held_keys": 0}
+    counts |= {"awaiting_message": 0, "is_last_day_estimated": False}
     assert a == {"topic": "a", **counts, "last_hour": zeros, "last_day": zeros, **unknown}
     assert (b["in_flight"], b["failure_share_last_hour"], b["failure_share_last_day"]) == (2, 0.25, 5 / 8)
     assert (b["last_hour"], b["last_day"]) == ({**zeros, "done": 3, "dead": 1}, {**zeros, "done": 3, "dead": 5})
@@ -214,7 +215,7 @@ def test_slow_count_does_not_affect_other_counts(engine: Engine, monkeypatch: py
 
 
 def test_statistics_are_cached_until_a_change(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("CACHE_TTL", "MAX_CHART_CACHE_TTL"):
+    for name in ("CACHE_TTL", "MAX_CACHE_TTL"):
         monkeypatch.setattr(backend, name, timedelta(minutes=10))
     statements: list[str] = []
     event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))

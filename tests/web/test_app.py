@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import re
 from collections.abc import Callable
 from datetime import timedelta
+from importlib import resources
 from types import ModuleType
 from typing import Any
 
@@ -135,3 +138,12 @@ def test_mount_in_django(example: ModuleType, engine: Engine) -> None:
         User.objects.update(is_staff=False)
         assert client.get("/queue/api/topics").status_code == 403
     connections.close_all()
+
+
+def test_vendored_scripts_match_their_recorded_hashes() -> None:
+    directory = resources.files("sqlalchemy_brooq.web") / "static" / "vendor"
+    scripts = {file.name: file.read_bytes() for file in directory.iterdir() if file.name.endswith(".js")}
+
+    recorded = re.findall(r"\| `(\S+\.js)` .* `(\w{64})`", (directory / "README.md").read_text())
+
+    assert dict(recorded) == {name: hashlib.sha256(content).hexdigest() for name, content in scripts.items()}

@@ -83,7 +83,7 @@ def test_readers_cannot_pause_or_run(engine: Engine, api: ApiClient) -> None:
 
 def test_failure_groups_link_to_their_jobs(engine: Engine, api: ApiClient) -> None:
     ids = insert_jobs(engine, "dead", count=2, last_error="'KeyError: ' || random()")
-    ids += insert_jobs(engine, "failed", last_error="'KeyError'")
+    ids += insert_jobs(engine, "failed", last_error="'KeyError: 7'")
     insert_jobs(engine, "dead", last_error="'KeyError2: x'")
     insert_jobs(engine, "dead", topic="u", last_error="'KeyError: x'")
     insert_jobs(engine, "dead", last_error="'KeyError: x'", updated_at="now() - interval '2 days'")

@@ -114,6 +114,7 @@ def test_queries_use_partial_indexes(checker: PlanChecker) -> None:
     for run_query in backend_queries(checker.backend):
         checker.check(run_query)
     checker.check(lambda: checker.uncached().list_topics())
+    checker.check(lambda: checker.uncached().count_states(JobQuery()))
     checker.check(lambda: checker.uncached().get_throughput(HOUR, 60))
     checker.check(lambda: checker.uncached().get_throughput(DAY, 48))
     checker.check(lambda: checker.uncached().get_throughput(DAY, 48, "history-3"))
@@ -158,3 +159,4 @@ def test_job_details_do_not_scan_the_backlog(engine: Engine) -> None:
 
     for job_id in (ids[5], child):
         checker.check(partial(checker.backend.get_job, job_id), max_pages=100)
+        checker.check(partial(checker.backend.get_workflow, job_id), max_pages=400)

@@ -200,10 +200,13 @@ def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.Monk
     ready = insert(engine, state="pending")
     scheduled = insert(engine, state="failed", available_at="now() + interval '1 h'")
     blocked = str(insert_child(engine, UUID(ready)))
+    message = insert(engine, state="pending", available_at="now() + interval '3 d'", receiving="""'["approval"]'""")
     insert(engine)
     client = ApiClient(engine)
 
-    for waiting, job_id in {"ready": ready, "scheduled": scheduled, "blocked": blocked}.items():
+    assert "waiting for the message <b>approval</b>" in client.get_page("/jobs")
+    assert "1 waiting for a message" in client.get_page("/")
+    for waiting, job_id in {"ready": ready, "scheduled": scheduled, "blocked": blocked, "message": message}.items():
         assert listed(client.get_page(f"/jobs?waiting={waiting}")) == {job_id}
     assert client.list_ids("waiting=ready&state=done&state=dead") == []
     assert client.list_ids("waiting=ready&ended_since=1d") == []
@@ -213,5 +216,28 @@ def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.Monk
         assert client.post(f"jobs/{action}", body)["changed"] == 0
     monkeypatch.setattr("sqlalchemy_brooq.web.views.PAGE_SIZE", 2)
     page = client.get_page("/jobs")
-    assert '<span id="total">5 jobs</span>' in page
+    assert re.findall(r'class="tab-count">(\d+)', page) == ["6", "3", "1", "1", "0", "1", "0"]
     assert '<option value="t">' in page
+
+
+@pytest.mark.parametrize("query", ["", "&topic=t", "&state=dead"])
+def test_oldest_first(engine: Engine, query: str) -> None:
+    insert_jobs(engine, "dead", count=5)
+    client = ApiClient(engine)
+
+    newest_first = client.list_ids(f"limit=2{query}")
+
+    assert len(newest_first) == 5
+    assert client.list_ids(f"limit=2&order=oldest{query}") == newest_first[::-1]
+    assert re.findall(r'id="row-([^"]+)"', client.get_page(f"/jobs?order=oldest{query}")) == newest_first[::-1]
+    cursor = client.get(f"jobs?limit=2{query}")["next"]
+    assert "different query" in client.get_error(f"jobs?order=oldest&after={cursor}{query}")
+
+
+def test_chip_removes_only_its_filter(engine: Engine) -> None:
+    page = ApiClient(engine).get_page("/jobs?topic=t&path=a&value=1&order=oldest")
+
+    assert re.findall(r'id="chip-(\w+)" href="([^"]+)"', page.replace("&amp;", "&")) == [
+        ("topic", "/jobs?path=a&value=1&order=oldest"),
+        ("path", "/jobs?topic=t&order=oldest"),
+    ]

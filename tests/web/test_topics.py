@@ -13,12 +13,13 @@ from sqlalchemy import Engine
 from werkzeug.test import TestResponse
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.admin import durations
+from sqlalchemy_brooq.admin import durations, stats
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.web import Role, auth, create_app
 from tests.support.catalogs import run_sql
+from tests.support.commands import invoke_json
 from tests.support.incident import insert_child, insert_worker
-from tests.support.rows import insert_jobs
+from tests.support.rows import hold_keys, insert_jobs
 from tests.support.web import CSRF_TOKEN, READ_TOKEN, ApiClient, bearer
 
 LATER = "now() + interval '1 h'"
@@ -141,6 +142,18 @@ def test_holds_are_shown(engine: Engine, api: ApiClient) -> None:
     assert 'id="resume"' in api.get_page(PAGE)
 
 
+def test_held_key_is_shown_through_a_waiting_job(engine: Engine, api: ApiClient) -> None:
+    insert_jobs(engine, "pending", concurrency_key="'free'")
+    (job_id,) = insert_jobs(engine, "pending", concurrency_key="'acme'")
+    hold_keys(engine, "'acme'")
+
+    assert [(held["key"], held["job_id"]) for held in api.get("topic?name=t")["holds"]["keys"]] == [
+        ("acme", str(job_id))
+    ]
+    assert link(api.get_page(PAGE), "held-key-1") == f"/jobs/{job_id}"
+    assert "acme" not in ApiClient(engine, masks=["concurrency_key"]).get_page(PAGE)
+
+
 def test_pause_with_a_reason_and_resume(api: ApiClient) -> None:
     paused = submit(api, "/topics/pause?back=topic", topic="t", reason=MARKUP).text
 
@@ -228,20 +241,34 @@ def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClie
     ]
     assert listed_jobs(api, page, "failure-1") == set(map(str, gateway))
     assert listed_jobs(api, page, "failure-2-dead") == set(map(str, declined))
-    assert [link(api.get_page("/"), name) for name in ("failure-1", "failure-1-others")] == [PAGE, PAGE]
+    assert link(api.get_page("/"), "failure-1") == link(page, "failure-1")
     masked = ApiClient(engine, masks=["last_error"])
     assert len(listed_jobs(masked, masked.get_page(PAGE), "failure-1")) == 5
-    assert "also finds other messages" not in page
+    assert "cannot be searched" in masked.get_error("jobs?error_group=1")
 
 
-def test_group_says_if_its_search_finds_other_groups_too(engine: Engine, api: ApiClient) -> None:
-    insert_jobs(engine, "dead", count=2, last_error="'PayError: 5003 gateway'")
-    insert_jobs(engine, "dead", last_error="'PayError: card declined'")
+def test_link_of_a_group_matches_exactly_its_jobs(engine: Engine, api: ApiClient) -> None:
+    groups = [
+        ["E: Request req_4a1: Your card was declined", "E: Request req_LqXbTzWe: Your card was declined"],
+        ["E: Request req_7b2: Try again later"],
+        ["E: Request req_7b2: Try again later, or never"],
+        ["E: 1,024.5 ms for ada@post.example\nfirst", "E: 404 ms for bob@b.example\nfirst"],
+        ["E: 7 ms for ada@post.example\nsecond"],
+        ["E: status 402"],
+        ["E: status 502"],
+        ["S3Error: x"],
+        ["S4Error: x"],
+    ]
+    expected = [{str(insert_jobs(engine, "dead", last_error=f"'{error}'")[0]) for error in errors} for errors in groups]
 
-    page = api.get_page(PAGE)
+    page = api.get_page("/")
 
-    assert len(listed_jobs(api, page, "failure-1")) == 3
-    assert re.findall(r'id="(failure-\d)-overlap"', page) == ["failure-1"]
+    found = [listed_jobs(api, page, f"failure-{number}") for number in range(1, len(groups) + 1)]
+    assert sorted(map(sorted, found)) == sorted(map(sorted, expected))
+    group = api.get("failures")["failures"][0]
+    assert len(invoke_json(engine.url, "jobs", "--error-group", group["error_group"])) == group["dead"] == 2
+    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 2}
+    assert api.post("jobs/replay", body)["changed"] == 2
 
 
 # The overview
@@ -266,6 +293,51 @@ def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
         "b-failing failing 1 dead",
         "a-fine",
     ]
+
+
+def test_worst_topic_comes_first(engine: Engine, api: ApiClient) -> None:
+    for topic, dead, done in (("one", 1, 0), ("many", 30, 1_000), ("most", 20, 2)):
+        insert_jobs(engine, "dead", topic=topic, count=dead)
+        insert_jobs(engine, "done", topic=topic, count=done)
+
+    page = api.get_page("/")
+
+    assert [heading.split()[0] for heading in topic_headings(page)] == ["most", "many", "one"]
+    assert page.count('tag-danger">failing') == 1
+
+
+def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
+    recent = {"created_at": "now() - interval '5 min'", "updated_at": "now() - interval '5 min'"}
+    insert_worker(engine, topics=["t", "u"])
+    insert_jobs(engine, "done", count=55, **recent)
+    insert_jobs(engine, "pending", count=200, **recent)
+    insert_jobs(engine, "done", topic="u", count=10, updated_at="now() - interval '5 min'")
+    insert_jobs(engine, "pending", topic="u")
+    insert_jobs(engine, "pending", topic="unserved", count=3)
+
+    overview = plain(api.get_page("/"))
+
+    assert re.search(r"Growing by \S+ per minute 201 ready jobs will be done in about (18|19|2[0-2])m", overview)
+    assert "3 ready jobs are not moving, in unserved" in overview
+    assert "Last hour: 255 enqueued, 55 finished" in api.get_page(PAGE)
+    assert "Shrinking" in api.get_page("/topic?name=u")
+
+
+def test_large_day_is_estimated_except_for_dead_jobs(
+    engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stats, "MAX_EXACT_JOBS", 100)
+    monkeypatch.setattr(stats, "THROUGHPUT_SAMPLE_SIZE", 1)
+    insert_jobs(engine, "dead", topic="rare", updated_at="now() - interval '2 h 1 ms'")
+    insert_jobs(engine, "done", count=500, updated_at="now() - interval '2 h'")
+
+    rare, burst = api.get("topics")["topics"]
+
+    assert (rare["last_day"]["dead"], burst["is_last_day_estimated"]) == (1, True)
+    assert burst["last_day"]["done"] == pytest.approx(500, abs=1)
+    page = api.get_page(PAGE)
+    assert "is estimated from a sample" in page
+    assert re.search("Last hour: 50[01] enqueued", page)
 
 
 def test_sort_order_survives_paging_refresh_and_pause(engine: Engine, api: ApiClient) -> None:

@@ -436,6 +436,15 @@ def set_statement_timeout() -> Executable:
 
 
 @cache
+def prefer_indexes() -> Executable:
+    """Make the transaction's queries use indexes, without compiling them.
+
+    The planner does not know that waiting jobs are stored close together, and reads the whole table for a tenth of it.
+    """
+    return select(*(func.set_config(name, "off", True) for name in ("enable_seqscan", "jit")))
+
+
+@cache
 def set_lock_timeout(*, local: bool = True) -> Executable:
     """Set ``lock_timeout`` for the transaction, or else for the session; returns the previous value as ``before``.
 

@@ -133,29 +133,31 @@ def is_needed() -> ColumnElement[bool]:
     parent = JOB.alias("parent")
     can_resume = select(parent.c.id).where(parent.c.id == _EDGE.parent_id, _has_failed(parent))
     can_resume = can_resume.where(_replay_id(parent).is_(None))
-    resuming = _edges().where(_EDGE.required, can_resume.scalar_subquery().is_not(None))
+    resuming = parents_of().where(_EDGE.required, can_resume.scalar_subquery().is_not(None))
     was_canceled = and_(JOB.c.waits_for.is_not(None), JOB.c.last_error.startswith(FAILURE_PREFIX))
     can_be_resumed = case((was_canceled, and_(_first(resuming).is_not(None), _replay_id(JOB).is_(None))), else_=false())
     has_open_hook = case((JOB.c.hook_id.is_(None), needs_hook()), else_=job_column("state", JOB.c.hook_id) != _DONE)
-    return or_(_first(_children(JOB.c.id).where(needs_parent)).is_not(None), can_be_resumed, has_open_hook.is_(true()))
+    return or_(
+        _first(children_of(JOB.c.id).where(needs_parent)).is_not(None), can_be_resumed, has_open_hook.is_(true())
+    )
 
 
 def has_children() -> ColumnElement[bool]:
     """Match the jobs that are the parent of another one."""
-    return _first(_children(JOB.c.id)).is_not(None)
+    return _first(children_of(JOB.c.id)).is_not(None)
 
 
 def child_ids() -> AnySelect:
     """Select the IDs of the children of the jobs in the array ``job_id``."""
     given = JOB_IDS.subquery("given")
-    child = _children(given.c.id).lateral("child")
+    child = children_of(given.c.id).lateral("child")
     return select(child).join_from(given, child, true())
 
 
 def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
     """Describe a job's first required parent that is dead, canceled or deleted; NULL if there is none."""
     state = func.coalesce(_PARENT_STATE, "deleted")
-    failed = _edges(job_id).where(_EDGE.required, ~_is_one_of(state, {*UNFINISHED, JobState.DONE}))
+    failed = parents_of(job_id).where(_EDGE.required, ~_is_one_of(state, {*UNFINISHED, JobState.DONE}))
     return _first(failed.with_only_columns("parent " + cast(_EDGE.parent_id, Text) + " is " + state))
 
 
@@ -225,8 +227,8 @@ def misplaced_edges() -> Executable:
         found = edges.where(verdict.correlate_except(other).scalar_subquery()).lateral()
         return select(found).join_from(given, found, true())
 
-    to_parents = find(_edges(given.c.id), _EDGE.parent_id, other_place > place)
-    return to_parents.union_all(find(_children(given.c.id), _EDGE.job_id, other_place < place))
+    to_parents = find(parents_of(given.c.id), _EDGE.parent_id, other_place > place)
+    return to_parents.union_all(find(children_of(given.c.id), _EDGE.job_id, other_place < place))
 
 
 @cache
@@ -236,7 +238,7 @@ def move_behind_parents() -> Executable:
     created_at = select(parent.c.created_at).where(
         parent.c.id == _EDGE.parent_id, _is_one_of(parent.c.state, UNFINISHED)
     )
-    latest = _edges().with_only_columns(func.max(created_at.scalar_subquery())).order_by(None).correlate(JOB)
+    latest = parents_of().with_only_columns(func.max(created_at.scalar_subquery())).order_by(None).correlate(JOB)
     place = func.greatest(JOB.c.created_at, latest.scalar_subquery() + _MICROSECOND)
     moved = update_keeping_timestamp(skip_locked(IN_BATCH, blocked().is_(true())))
     return moved.values(created_at=per_row(place), waits_for=UNRESOLVED).returning(JOB.c.topic)
@@ -251,7 +253,7 @@ def next_parents() -> Executable:
     remaining = select(_EDGE.parent_id).where(_EDGE.job_id == JOB.c.id, _EDGE.parent_id <= JOB.c.waits_for)
     parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, UNFINISHED)).order_by(_EDGE.parent_id.desc()))
     jobs = select(JOB.c.id, parent_id.label("parent_id")).where(IN_BATCH).cte("jobs").prefix_with("MATERIALIZED")
-    unsuccessful = _first(_edges(jobs.c.id).where(_PARENT_STATE.is_distinct_from(_DONE))).is_not(None)
+    unsuccessful = _first(parents_of(jobs.c.id).where(_PARENT_STATE.is_distinct_from(_DONE))).is_not(None)
     return select(jobs, case((jobs.c.parent_id.is_(None), unsuccessful)).label("has_unsuccessful_parent"))
 
 
@@ -265,7 +267,7 @@ def lock_failed_parents() -> Executable:
     parent = JOB.alias("parent")
     locked = select(parent.c.id).where(parent.c.id == _EDGE.parent_id).with_for_update(read=True, skip_locked=True)
     is_busy = case((_is_one_of(_PARENT_STATE, UNSUCCESSFUL), locked.scalar_subquery().is_(None)))
-    return select(given.c.id).where(_first(_edges(given.c.id).where(is_busy)).is_not(None))
+    return select(given.c.id).where(_first(parents_of(given.c.id).where(is_busy)).is_not(None))
 
 
 @cache
@@ -345,7 +347,7 @@ def replayed_parents() -> Executable:
     given = JOB_IDS.subquery("given")
     parent = JOB.alias("parent")
     copy_id = select(case((_has_failed(parent), _replay_id(parent)))).where(parent.c.id == _EDGE.parent_id)
-    edges = _edges(given.c.id).with_only_columns(DEPENDENCY, copy_id.label("copy_id"))
+    edges = parents_of(given.c.id).with_only_columns(DEPENDENCY, copy_id.label("copy_id"))
     edge = edges.offset(0).lateral("edge")  # OFFSET keeps PostgreSQL from looking the copy up again for the filter
     return select(edge).join_from(given, edge, true()).where(edge.c.copy_id != edge.c.job_id)
 
@@ -374,7 +376,7 @@ def blocking_values() -> dict[str, ColumnElement[Any]]:
 
     The copy of a hook is not blocked, because it would then follow a replay of the failed job.
     """
-    has_parents = and_(_first(_edges()).is_not(None), func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_(None))
+    has_parents = and_(_first(parents_of()).is_not(None), func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_(None))
     return {
         "waits_for": case((has_parents, cast(UNRESOLVED, Uuid))),
         "available_at": case((has_parents, cast(BLOCKED_UNTIL, TIMESTAMP)), else_=func.now()),
@@ -383,7 +385,9 @@ def blocking_values() -> dict[str, ColumnElement[Any]]:
 
 def with_copied_edges(insert_copies: Insert) -> AnySelect:
     """Apply `with_edges` to give the `COPIES` the parents of their originals."""
-    edges = _edges(COPIES.c.job_id).add_columns(_EDGE.required, _EDGE.position).correlate(COPIES).lateral("original")
+    edges = (
+        parents_of(COPIES.c.job_id).add_columns(_EDGE.required, _EDGE.position).correlate(COPIES).lateral("original")
+    )
     return with_edges(insert_copies, select(COPIES.c.id, edges).join_from(COPIES, edges, true()))
 
 
@@ -414,7 +418,7 @@ def blocked_descendants() -> Executable:
     They are in the enqueue order of ``id``.
     """
     found = JOB_IDS.add_columns(cast(null(), Uuid).label("parent_id")).cte("found", recursive=True)
-    children = _children(found.c.id).where(_is_one_of(_CHILD_STATE, UNFINISHED))
+    children = children_of(found.c.id).where(_is_one_of(_CHILD_STATE, UNFINISHED))
     found = found.union(select(func.unnest(func.array(children.scalar_subquery())), found.c.id))
     return (
         select(found).where(found.c.parent_id.is_not(None)).order_by(job_column("created_at", found.c.id), found.c.id)
@@ -441,12 +445,14 @@ def _has_failed(job: FromClause) -> ColumnElement[bool]:
     return _is_one_of(job.c.state, UNSUCCESSFUL).is_(true())  # IS TRUE: not via job_terminal
 
 
-def _children(parent_id: ColumnElement[Any]) -> AnySelect:
+def children_of(parent_id: ColumnElement[Any]) -> AnySelect:
+    """Select the IDs of the children of a job."""
     children = select(_EDGE.job_id).where(_BY_PARENT, _EDGE.parent_id.between(parent_id, parent_id))
     return children.order_by(_EDGE.parent_id)
 
 
-def _edges(job_id: ColumnElement[Any] = JOB.c.id) -> AnySelect:
+def parents_of(job_id: ColumnElement[Any] = JOB.c.id) -> AnySelect:
+    """Select the IDs of the parents of a job."""
     edges = select(_EDGE.parent_id).where(_EDGE.job_id.between(job_id, job_id))
     return edges.order_by(_EDGE.job_id, _EDGE.parent_id)
 

@@ -24,11 +24,13 @@ from sqlalchemy_brooq.db.sql.common import (
     among,
     clamp_nullable,
     in_array,
+    in_states,
     materialized,
     to_seconds,
     unnest_params,
 )
 from sqlalchemy_brooq.models import HOLD, JOB, KEY
+from sqlalchemy_brooq.states import HELD, PRIORITIES, TERMINAL
 
 NO_KEY: Final = literal_column("0::bigint", BigInteger())
 """Stands for the hash of the jobs without a key, which count as one group."""
@@ -156,6 +158,24 @@ def active(topics: Collection[str] | None = None) -> AnySelect:
     )
     statement = statement.group_by(hold.c.topic).order_by(hold.c.topic)
     return statement if topics is None else statement.where(hold.c.topic.in_(topics))
+
+
+def held_keys(topic: str, limit: int) -> AnySelect:
+    """Select (key, until, job_id) for up to *limit* held keys of *topic* that have a waiting job, longest hold first.
+
+    A hold stores only the hash of its key, so the key is read from that job.
+    """
+    until = func.max(KEY.c.free_at).label("until")
+    holds = select(KEY.c.key_hash, until).where(KEY.c.topic == topic, _HOLDS_KEY).group_by(KEY.c.key_hash)
+    hold = holds.order_by(until.desc()).limit(limit).subquery("hold")
+    # The predicate of the job_key_order index.
+    is_indexed = ~in_states(HELD | TERMINAL), JOB.c.priority <= literal_column(str(PRIORITIES[-1]))
+    jobs = select(JOB.c.id, JOB.c.concurrency_key).where(
+        JOB.c.topic == topic, hash_key(JOB.c.concurrency_key) == hold.c.key_hash, *is_indexed
+    )
+    job = jobs.order_by(JOB.c.created_at, JOB.c.id).limit(_ONE).lateral("waiting")
+    keys = select(job.c.concurrency_key.label("key"), clamp_nullable(hold.c.until), job.c.id.label("job_id"))
+    return keys.join_from(hold, job, true()).order_by(hold.c.until.desc())
 
 
 def _insert(table: Table, rows: AnySelect) -> Insert:

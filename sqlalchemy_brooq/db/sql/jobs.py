@@ -17,6 +17,7 @@ from sqlalchemy_brooq.db.sql.common import (
     IN_BATCH,
     NOW,
     TIMESTAMP,
+    UUID_ARRAY,
     AnySelect,
     blocked,
     cancel_attributed,
@@ -56,8 +57,9 @@ from sqlalchemy_brooq.states import (
 Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 TimeBound: TypeAlias = datetime | timedelta
 """An aware timestamp, or an age measured on the database clock."""
-Waiting: TypeAlias = Literal["ready", "scheduled", "blocked"]
-"""What a ``pending`` or ``failed`` job waits for: a worker, its time or its parents."""
+Waiting: TypeAlias = Literal["ready", "scheduled", "blocked", "message"]
+"""What a ``pending`` or ``failed`` job waits for: a worker, its time, its parents or a message."""
+Order: TypeAlias = Literal["newest", "oldest"]
 
 PRIVATE_FIELDS: Final[Mapping[str, str]] = {
     "key": "idempotency_key",
@@ -82,6 +84,10 @@ _SEARCHED_KEYS: Final[Mapping[str, ColumnElement[bool]]] = {
     "unique_key": holds_unique_key(),
 }
 """The columns in which `match_topics` looks for a key, with the predicates of their indexes."""
+_VARIABLE_WORD: Final = r"[\w.+-]*(?:[\d@]|_[A-Za-z]*[a-z][A-Z])[\w.@-]*(?:,\d[\d.]*)*"
+"""A word with a digit, an email address, or a random ID that has no digit by chance, such as ``req_LqXbTzWe``."""
+_EXCEPTION_NAME: Final = r"^[A-Z_]\w*"
+_HTTP_STATUS: Final = r"(?i)(?:http|status|code)[a-z_]*\W{1,3}(?:error )?([1-5]\d\d)\M"
 _STARTS_HOOK: Final = and_(has_unused_hook(), ~in_states(TERMINAL)).label("starts_hook")
 """Whether canceling the job would start a hook."""
 
@@ -99,6 +105,11 @@ def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
     return [or_(*alternatives)]
 
 
+def match_ids(ids: Sequence[UUID]) -> ColumnElement[bool]:
+    """Match the jobs *ids*, of which there may be thousands."""
+    return in_array(JOB.c.id, select(func.unnest(bindparam(None, ids, type_=UUID_ARRAY))))
+
+
 def match_states(states: frozenset[JobState], if_finished: Conditions) -> Conditions:
     """Match jobs in *states*. Finished jobs must also meet *if_finished*."""
     if not states:
@@ -112,11 +123,15 @@ def match_states(states: frozenset[JobState], if_finished: Conditions) -> Condit
 
 
 def match_waiting(waiting: Waiting) -> ColumnElement[bool]:
-    """Match the jobs that are ready, scheduled or blocked, among those that can be claimed."""
+    """Match the jobs that are ready, scheduled, blocked or waiting for a message, among those that can be claimed."""
     if waiting == "blocked":
         return blocked()
     is_due = JOB.c.available_at <= func.now()
-    return is_due if waiting == "ready" else and_(~is_due, JOB.c.waits_for.is_(None))
+    if waiting == "ready":
+        return is_due
+    if waiting == "message":
+        return and_(~is_due, JOB.c.receiving.is_not(None))
+    return and_(~is_due, JOB.c.waits_for.is_(None), JOB.c.receiving.is_(None))
 
 
 def match_range(name: str, since: TimeBound | None, until: TimeBound | None, now: datetime | None) -> Conditions:
@@ -144,6 +159,22 @@ def error_type() -> ColumnElement[str]:
     return func.btrim(func.split_part(first_line, ":", 1))
 
 
+def error_group(error: ColumnElement[str | None] = JOB.c.last_error) -> ColumnElement[str]:
+    """Return an ID that all errors share which differ only in IDs, numbers and email addresses.
+
+    The name of the exception and an HTTP status count in full, because a 402 and a 502 need different remedies. It is a
+    hash, because a message may be too long for a URL.
+    """
+    masked = func.regexp_replace(error, _VARIABLE_WORD, "0", "g")
+    pattern = func.concat(func.substring(error, _EXCEPTION_NAME), " ", func.substring(error, _HTTP_STATUS), " ", masked)
+    return func.to_hex(func.hashtextextended(pattern, literal_column("0::bigint")), type_=Text)
+
+
+def match_error_group(group: str) -> ColumnElement[bool]:
+    """Match jobs whose ``last_error`` belongs to the `error_group` *group*."""
+    return and_(JOB.c.last_error.is_not(None), error_group() == group)
+
+
 def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None = None) -> AnySelect:
     """Select a job with its optional columns, its metadata, its replay and its hook."""
     meta = ("chained_by", "replays", "schedule", "scheduled_at", HOOK_FOR)
@@ -156,11 +187,12 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
     # The rest of the cursor is a key from the application's table, which no mask would match.
     batches = json_object(count=STEP.c.value["batches"], rows=STEP.c.value["rows"])
     counts = select(cast(batches, Text)).where(STEP.c.job_id == job_id, IS_CURSOR)
+    first_step = select(func.min(STEP.c.created_at)).where(STEP.c.job_id == job_id).scalar_subquery()
     return (
         _select_jobs(private, max_bytes=max_bytes)
         .add_columns(*JOB.c[*SHOWN_OPTIONS, "waits_for"], IS_CLEARED.label("payload_cleared"))
         .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"), result_dropped())
-        .add_columns(cast(JOB.c.receiving, Text).label("receiving"), is_sleeping().label("is_sleeping"))
+        .add_columns(is_sleeping().label("is_sleeping"), clamp_nullable(first_step).label("first_step_at"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(predecessors()[-1].astext.label("continues"), predecessors()[0].astext.label("original_id"))
@@ -214,8 +246,16 @@ def children(job_id: UUID, limit: int) -> AnySelect:
     return _relatives(DEPENDENCY.c.job_id).where(DEPENDENCY.c.parent_id == job_id, is_indexed).limit(limit)
 
 
-def page(where: Conditions, private: Collection[str], limit: int, *, by_end: bool, after: Sequence[Any]) -> AnySelect:
-    """Select a page of jobs, newest first, using keyset pagination.
+def page(
+    where: Conditions,
+    private: Collection[str],
+    limit: int,
+    *,
+    by_end: bool,
+    after: Sequence[Any],
+    order: Order = "newest",
+) -> AnySelect:
+    """Select a page of jobs, using keyset pagination.
 
     Args:
         where: The filter.
@@ -224,16 +264,25 @@ def page(where: Conditions, private: Collection[str], limit: int, *, by_end: boo
         by_end: Sort by (``ended``, ``id``) instead of (``id``,). ``ended`` is ``updated_at`` as a string that can be
             cast back without loss, whatever the session's settings are.
         after: The sort key of the last row of the previous page; empty for the first page.
+        order: Which jobs come first.
     """
     key = (JOB.c.updated_at, JOB.c.id) if by_end else (JOB.c.id,)
     ended = func.to_jsonb(JOB.c.updated_at).op("#>>")(literal_column("'{}'")).label("ended")
-    order = [column.desc() for column in key]
-    ids = select(JOB.c.id).where(*where).order_by(*order).limit(limit).correlate(None)
+    is_newest_first = order == "newest"
+    sorting = [column.desc() if is_newest_first else column.asc() for column in key]
+    ids = select(JOB.c.id).where(*where).correlate(None)
     if after:
         values = (cast(bindparam(None, value), column.type) for value, column in zip(after, key, strict=True))
-        ids = ids.where(tuple_(*key) < tuple_(*values))
+        last = tuple_(*values)
+        ids = ids.where(tuple_(*key) < last if is_newest_first else tuple_(*key) > last)
+    if is_newest_first or by_end or not where:
+        ids = ids.order_by(*sorting)
+    else:
+        # OFFSET keeps the planner from walking the primary key through all the old jobs before the first match.
+        matches = ids.offset(0).subquery()
+        ids = select(matches.c.id).order_by(matches.c.id)
     # In a single SELECT, the columns could be computed for all matches before they are sorted.
-    return _list_jobs(private).add_columns(ended).where(in_array(JOB.c.id, ids)).order_by(*order)
+    return _list_jobs(private).add_columns(ended).where(in_array(JOB.c.id, ids.limit(limit))).order_by(*sorting)
 
 
 def longest_running(limit: int) -> AnySelect:
@@ -257,6 +306,11 @@ def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySel
     replayed = func.count().filter(jobs.c.is_replayed).label("replayed")
     hooks = func.count().filter(jobs.c.starts_hook).label("hooks")
     return select(jobs.c.state, func.count().label("jobs"), replayed, hooks).group_by(jobs.c.state)
+
+
+def count_states(where: Conditions) -> AnySelect:
+    """Count all matching jobs: (state, jobs)."""
+    return select(JOB.c.state, func.count().label("jobs")).where(*where).group_by(JOB.c.state)
 
 
 def count_hooks(ids: Collection[UUID]) -> AnySelect:
@@ -331,11 +385,14 @@ def _list_jobs(private: Collection[str]) -> AnySelect:
 def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelect:
     timestamps = JOB.c["available_at", "claimed_at", "locked_until", "created_at", "updated_at"]
     replay = select(REPLAY.c.id, REPLAY.c.state).where(IS_REPLAY).limit(1).correlate(JOB).lateral()
+    cursor = select(STEP.c.name).where(STEP.c.job_id == JOB.c.id, IS_CURSOR).correlate(JOB).scalar_subquery()
     statement: AnySelect = select(
         *JOB.c["id", "topic", "priority", "state", "attempts", "requeues", "locked_by"],
         *(clamp_nullable(column).label(column.name) for column in timestamps),
         NOW.label("as_of"),
         blocked().label("is_blocked"),
+        case((match_waiting("message") & in_states(CLAIMABLE), cast(JOB.c.receiving, Text))).label("receiving"),
+        and_(in_states([JobState.PENDING]), cursor.is_not(None)).label("is_between_batches"),
         replay.c.id.label("replay_id"),
         replay.c.state.label("replay_state"),
     ).outerjoin_from(JOB, replay, true())

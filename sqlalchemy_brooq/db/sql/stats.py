@@ -5,15 +5,16 @@ A *topics* argument restricts a count to these topics; if it is empty, all are c
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Final
+from uuid import UUID
 
 from sqlalchemy import case, cast, false, func, literal_column, null, select, true, union_all
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
 from sqlalchemy.sql.visitors import replacement_traverse
-from sqlalchemy.types import Float, Text
+from sqlalchemy.types import BigInteger, Float, Integer, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
     NOW,
@@ -28,9 +29,10 @@ from sqlalchemy_brooq.db.sql.common import (
     leased,
     not_paused_or_held,
     state_literal,
+    to_seconds,
 )
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
-from sqlalchemy_brooq.db.sql.jobs import error_type, match_states, match_topics
+from sqlalchemy_brooq.db.sql.jobs import error_group, error_type, match_ids, match_states, match_topics, match_waiting
 from sqlalchemy_brooq.db.sql.replays import has_replay
 from sqlalchemy_brooq.db.sql.workers import served_topics, worker_gone
 from sqlalchemy_brooq.models import JOB, PAUSE
@@ -38,13 +40,12 @@ from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, PRIORITIES, TERMIN
 
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
-MAX_SAMPLE_LENGTH: Final = 200
+MAX_SAMPLE_LENGTH: Final = 500
+_SLICES_PER_BUCKET: Final = 7
+"""A prime, so that the slices do not keep time with a schedule."""
+_ID_MARGIN: Final = timedelta(minutes=1)
+"""How much older than its row an ID may be. The application generates it, by its own clock."""
 _FAILURE_STATES: Final = (JobState.FAILED, JobState.DEAD)
-_FIXED_START: Final = "^[^ ]* (?:[^ 0-9@/]*(?:[1-5][0-9][0-9][^ 0-9@/]*)? )*"
-"""The words of an error before the first path, email address, or number that is not an HTTP status.
-
-Each word must end with a space, because a lookahead would be several times slower.
-"""
 
 
 def waiting(topics: Collection[str] = ()) -> AnySelect:
@@ -55,10 +56,26 @@ def waiting(topics: Collection[str] = ()) -> AnySelect:
     return _by_topic(topics, *counts, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
 
 
-def count_failed_scheduled() -> ColumnElement[int]:
-    """Return an extra column for `waiting`: how many of the scheduled jobs are failed."""
-    is_delayed = in_states({JobState.FAILED}), JOB.c.available_at > func.now()
-    return func.count().filter(*is_delayed).label("failed_scheduled")
+def kinds_of_scheduled() -> tuple[ColumnElement[int], ColumnElement[int]]:
+    """Return extra columns for `waiting`: how many of the scheduled jobs are failed, and wait for a message."""
+    is_failed = in_states({JobState.FAILED}), JOB.c.available_at > func.now()
+    return (
+        func.count().filter(*is_failed).label("failed_scheduled"),
+        func.count().filter(match_waiting("message")).label("awaiting_message"),
+    )
+
+
+def volume(limit: int) -> AnySelect:
+    """Count up to *limit* jobs each that are waiting, finished in the last hour, and finished in the last day."""
+
+    def count(jobs: AnySelect) -> ColumnElement[int]:
+        return select(func.count()).select_from(jobs.limit(limit).subquery()).scalar_subquery()
+
+    # With these orders, only the indexes are read.
+    unfinished = select(JOB.c.topic).where(in_states(CLAIMABLE)).order_by(JOB.c.topic)
+    latest = select(JOB.c.updated_at).where(in_states(TERMINAL)).order_by(JOB.c.updated_at.desc())
+    hour, day = (latest.where(JOB.c.updated_at > func.now() - timedelta(hours=hours)) for hours in (1, 24))
+    return select(count(unfinished), count(hour), count(day))
 
 
 def in_flight(topics: Collection[str] = ()) -> AnySelect:
@@ -155,39 +172,44 @@ def often_requeued(times: int, limit: int) -> AnySelect:
     return jobs.order_by(JOB.c.requeues.desc(), JOB.c.id).limit(limit)
 
 
-def failure_groups(
-    topics: Collection[str], period: timedelta, max_jobs: int, limit: int, *, by_message: bool
-) -> AnySelect:
-    """Group up to *max_jobs* failed jobs, and as many that died within *period*, by topic and exception type.
+def recently_dead(topics: Collection[str], period: timedelta, limit: int) -> AnySelect:
+    """Select (id, topic, died_at) of up to *limit* jobs that died within *period*, latest first, in Unix time."""
+    died = in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - exact_interval(period)
+    jobs = select(JOB.c.id, JOB.c.topic, to_seconds(JOB.c.updated_at).label("died_at"))
+    return jobs.where(*died, *match_topics(topics)).order_by(JOB.c.updated_at.desc()).limit(limit)
 
-    The columns are (topic, error_type, failed, dead, replayed, prefix, messages, sample, latest, as_of). The groups
-    with the most jobs that have no replay come first. If *by_message*, a group also has only one ``prefix``.
+
+def failure_groups(
+    topics: Collection[str], dead_ids: Sequence[UUID], max_jobs: int, limit: int, *, by_message: bool
+) -> AnySelect:
+    """Group up to *max_jobs* failed jobs, and the jobs *dead_ids*, by topic and `error_group`.
+
+    The columns are (topic, error_type, failed, dead, replayed, error_group, sample, latest, as_of, first, last). The
+    last two are the extremes of the errors in sort order. The groups with the most jobs that have no replay come first.
+    Unless *by_message*, the jobs are grouped by their exception type instead.
     """
-    line = func.left(func.split_part(JOB.c.last_error, "\n", 1), MAX_SAMPLE_LENGTH).label("line")
-    jobs = select(*JOB.c["topic", "state", "updated_at"], error_type().label("error_type"), line)
-    jobs = jobs.where(*match_topics(topics)).limit(max_jobs)
-    failed = jobs.add_columns(false().label("is_replayed")).where(in_states({JobState.FAILED}))
-    died = jobs.add_columns(has_replay()).where(
-        in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - exact_interval(period)
-    )
-    both = union_all(failed, died.order_by(JOB.c.updated_at.desc())).subquery()
-    prefix = func.rtrim(func.substring(func.concat(both.c.line, " "), _FIXED_START), ": ").label("prefix")
-    job = select(both, prefix).subquery().c
-    group = [job.topic, job.error_type, job.prefix] if by_message else [job.topic, job.error_type]
+    jobs = select(*JOB.c["topic", "state", "updated_at", "last_error"], error_type().label("error_type"))
+    failed = jobs.add_columns(false().label("is_replayed")).where(in_states({JobState.FAILED}), *match_topics(topics))
+    died = jobs.add_columns(has_replay()).where(match_ids(dead_ids))
+    both = union_all(failed.limit(max_jobs), died).subquery()
+    key = error_group(both.c.last_error) if by_message else both.c.error_type
+    line = func.left(func.split_part(both.c.last_error, "\n", 1), MAX_SAMPLE_LENGTH).collate("C")
+    job = select(both, key.label("key"), line.label("line")).where(both.c.error_type != "").subquery().c
     lines = func.array_agg(aggregate_order_by(job.line, job.is_replayed, job.updated_at.desc()), type_=ARRAY(Text))
     groups = select(
         job.topic,
-        job.error_type,
+        func.min(job.error_type).label("error_type"),
         *(func.count().filter(job.state == state_literal(state)).label(state) for state in _FAILURE_STATES),
         func.count().filter(job.is_replayed).label("replayed"),
-        (job.prefix if by_message else null()).label("prefix"),
-        func.count(job.prefix.distinct()).label("messages"),
+        (job.key if by_message else null()).label("error_group"),
         lines[1].label("sample"),
         clamp_timestamp(func.max(job.updated_at)).label("latest"),
         NOW.label("as_of"),
+        func.min(job.line).label("first"),
+        func.max(job.line).label("last"),
     )
-    order = func.count().filter(~job.is_replayed).desc(), func.count().desc(), *group
-    return groups.where(job.error_type != "").group_by(*group).order_by(*order).limit(limit)
+    order = func.count().filter(~job.is_replayed).desc(), func.count().desc(), job.topic, job.key
+    return groups.group_by(job.topic, job.key).order_by(*order).limit(limit)
 
 
 def sampled(statement: AnySelect, fraction: float) -> Any:
@@ -197,6 +219,11 @@ def sampled(statement: AnySelect, fraction: float) -> Any:
     return replacement_traverse(statement, {}, lambda element, **_: replacements.get(element))
 
 
+def current_time() -> AnySelect:
+    """Select the time on the database's clock."""
+    return select(NOW)
+
+
 def current_bucket(width: timedelta) -> AnySelect:
     """Select the start of the current time bucket."""
     return select(_bucket(func.now(), width))
@@ -204,12 +231,31 @@ def current_bucket(width: timedelta) -> AnySelect:
 
 def throughput(topics: Collection[str], start: datetime, width: timedelta) -> AnySelect:
     """Count jobs finished since *start*: (topic, state, bucket, jobs). ``bucket`` is its start as a Unix time."""
-    bucket = _bucket(JOB.c.updated_at, width).label("bucket")
     recent = terminal_counts().where(JOB.c.updated_at.between(start, func.now()), *match_topics(topics))
-    counts = recent.add_columns(bucket).group_by(bucket).subquery()
-    # There may be thousands of rows, and drivers parse numbers several times faster than timestamps.
-    seconds = cast(func.extract("epoch", counts.c.bucket), Float).label("bucket")
-    return select(counts.c.topic, counts.c.state, seconds, counts.c.jobs)
+    return _by_bucket(recent, JOB.c.updated_at, width)
+
+
+def estimated_throughput(start: datetime, width: timedelta, buckets: int, sample_size: int) -> AnySelect:
+    """Estimate the rows of `throughput` from *sample_size* jobs."""
+    jobs = select(JOB.c.topic, JOB.c.state).where(in_states(TERMINAL))
+    return _estimate_by_bucket(jobs, JOB.c.updated_at, func.to_timestamp, start, width, buckets, sample_size)
+
+
+def count_enqueued(start: datetime, limit: int) -> AnySelect:
+    """Count up to *limit* of the jobs that `enqueued` would read."""
+    jobs = select(JOB.c.id).where(_has_id_since(start)).order_by(JOB.c.id).limit(limit)
+    return select(func.count()).select_from(jobs.subquery())
+
+
+def enqueued(start: datetime, width: timedelta) -> AnySelect:
+    """Count the jobs enqueued since *start*: (topic, bucket, jobs), as in `throughput`."""
+    recent = _has_id_since(start), JOB.c.created_at.between(start, func.now())
+    return _by_bucket(_by_topic((), func.count().label("jobs")).where(*recent), JOB.c.created_at, width)
+
+
+def estimated_enqueued(start: datetime, width: timedelta, buckets: int, sample_size: int) -> AnySelect:
+    """Estimate the rows of `enqueued` from *sample_size* jobs."""
+    return _estimate_by_bucket(select(JOB.c.topic), JOB.c.id, _first_id_at, start, width, buckets, sample_size)
 
 
 def lease_holders(topics: Collection[str] = ()) -> AnySelect:
@@ -258,6 +304,57 @@ def _by_topic(topics: Collection[str], *columns: ColumnElement[Any]) -> AnySelec
 
 def _by_state(condition: ColumnElement[bool], state: ColumnElement[str] = JOB.c.state) -> AnySelect:
     return _by_topic((), state.label("state"), func.count().label("jobs")).where(condition).group_by(state)
+
+
+def _has_id_since(start: datetime) -> ColumnElement[bool]:
+    """Match the recent jobs by the time with which their IDs begin, because ``created_at`` has no index."""
+    return JOB.c.id >= UUID(int=int((start - _ID_MARGIN).timestamp() * 1000) << 80)
+
+
+def _first_id_at(unix_time: ColumnElement[float]) -> ColumnElement[UUID]:
+    milliseconds = func.lpad(func.to_hex(cast(unix_time * 1000, BigInteger)), 12, "0")
+    return cast(func.rpad(milliseconds, 32, "0"), Uuid)
+
+
+def _estimate_by_bucket(
+    jobs: AnySelect,
+    indexed: ColumnElement[Any],
+    value_at: Callable[[ColumnElement[float]], ColumnElement[Any]],
+    start: datetime,
+    width: timedelta,
+    buckets: int,
+    sample_size: int,
+) -> AnySelect:
+    """Estimate the number of *jobs* by their columns and bucket. *value_at* converts a Unix time for *indexed*.
+
+    Each bucket is cut into slices. The index alone tells how many jobs a slice has, and its latest jobs tell of which
+    kinds they are. Unlike with a sample of pages or of times, a burst is neither missed nor multiplied.
+    """
+    slices = buckets * _SLICES_PER_BUCKET
+    numbers = select(func.generate_series(0, slices - 1).label("number")).subquery()
+    seconds = width.total_seconds() / _SLICES_PER_BUCKET
+    since, until = (value_at(start.timestamp() + seconds * cast(numbers.c.number + n, Float)) for n in (0, 1))
+    in_slice = jobs.where(indexed >= since, indexed < until).correlate(numbers)
+    total = in_slice.with_only_columns(func.count().label("jobs")).lateral("total")
+
+    limit = max(sample_size // slices, 1)
+    latest = in_slice.order_by(indexed.desc()).limit(limit).subquery()
+    sample = select(latest, func.count().label("jobs")).group_by(*latest.c).lateral("sample")
+
+    bucket = start.timestamp() + width.total_seconds() * cast(numbers.c.number // _SLICES_PER_BUCKET, Float)
+    weight = func.greatest(cast(total.c.jobs, Float) / limit, 1)
+    rows = select(*sample.c[*latest.c.keys()], bucket.label("bucket"), (sample.c.jobs * weight).label("jobs"))
+    *keys, weighted = rows.join_from(numbers, total, true()).join(sample, true()).subquery().c
+    return select(*keys, cast(func.sum(weighted), Integer).label("jobs")).group_by(*keys)
+
+
+def _by_bucket(counts: AnySelect, timestamp: ColumnElement[datetime], width: timedelta) -> AnySelect:
+    bucket = _bucket(timestamp, width).label("bucket")
+    rows = counts.add_columns(bucket).group_by(bucket).subquery()
+    # There may be thousands of rows, and drivers parse numbers several times faster than timestamps.
+    seconds = cast(func.extract("epoch", rows.c.bucket), Float).label("bucket")
+    keys = (column for column in rows.c if column.name not in ("bucket", "jobs"))
+    return select(*keys, seconds, rows.c.jobs)
 
 
 def _count_state(state: JobState) -> ColumnElement[int]:

@@ -126,6 +126,17 @@
     if (checkbox) checkbox.closest("label").hidden = false;
   }
 
+  /* On a narrow screen, the current node of a graph or the current tab may be out of view. */
+  function scrollToCurrent() {
+    for (const container of document.querySelectorAll(".graph, .tabs")) {
+      const current = container.querySelector("[aria-current]")?.getBoundingClientRect();
+      const visible = container.getBoundingClientRect();
+      if (!current) continue;
+      if (current.right > visible.right) container.scrollLeft = current.left - visible.left - (visible.width - current.width) / 2;
+      if (current.bottom > visible.bottom) container.scrollTop = current.top - visible.top - visible.height / 2;
+    }
+  }
+
   function reloadWhenAvailable(errorPanel) {
     errorPanel.querySelector(".retry").hidden = false;
     setInterval(async () => {
@@ -139,6 +150,7 @@
   if (errorPanel) reloadWhenAvailable(errorPanel);
   document.body.addEventListener("change", selectAll);
   showSelectAll();
+  scrollToCurrent();
   if (!statusBar || !window.htmx || !window.Idiomorph) return;
 
   /* Preserve expanded sections, checkboxes and typed reasons across refreshes. */

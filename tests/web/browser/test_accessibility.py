@@ -31,6 +31,13 @@ from tests.support.incident import BLOCKED_JOB_ID, insert_sample_incident
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import count_by_state
 from tests.support.sample_jobs import DEAD_JOB_ID, RUNNING_JOB_ID, SCHEDULED_JOB_ID, insert_sample_jobs
+from tests.support.sample_workflow import (
+    BACKFILL_JOB_ID,
+    STEPS_JOB_ID,
+    WORKFLOW_JOB_ID,
+    insert_sample_steps,
+    insert_sample_workflow,
+)
 from tests.support.schedules import insert_sample_schedules
 from tests.support.web import (
     TOKEN,
@@ -43,10 +50,10 @@ CONTRAST_RULES: Final = ("color-contrast", "link-in-text-block")
 TOUCH_RULES: Final = ("target-size", "scrollable-region-focusable")
 # path -> name and height of its screenshot
 MAIN_PAGES: Final = {
-    "/": ("dashboard-overview", 820),
+    "/": ("dashboard-overview", 1000),
     "/jobs?state=dead&state=canceled&clock=ended&within=1d": ("dashboard-jobs", 800),
     f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", 1000),
-    "/topic?name=email.send": ("dashboard-topic", 1100),
+    "/topic?name=email.send": ("dashboard-topic", 1200),
 }
 OTHER_PAGES: Final = (
     f"/jobs/{RUNNING_JOB_ID}",
@@ -99,6 +106,29 @@ def test_pages_are_accessible(
             save_screenshot(page, "dashboard-overview-phone", PHONE["height"])
 
 
+def test_workflows_are_accessible(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    insert_sample_workflow(engine)
+    insert_sample_steps(engine)
+    base_url, page = serve(), open_page("about:blank")
+    screenshots = {WORKFLOW_JOB_ID: ("dashboard-workflow", 522), STEPS_JOB_ID: ("dashboard-steps", 452)}
+    for job_id in (BACKFILL_JOB_ID, STEPS_JOB_ID, WORKFLOW_JOB_ID):
+        page.set_viewport_size(DESKTOP)
+        page.emulate_media(color_scheme="light")
+        page.goto(f"{base_url}/jobs/{job_id}")
+        assert find_violations(page) == [], job_id
+        if job_id in screenshots:
+            save_screenshot(page, *screenshots[job_id])
+        page.emulate_media(color_scheme="dark")
+        page.set_viewport_size(PHONE)
+        assert find_violations(page, CONTRAST_RULES + TOUCH_RULES) == [], job_id
+
+    page.reload()
+    page.locator("#graph").scroll_into_view_if_needed()
+    expect(page.locator("#graph [aria-current]")).to_be_in_viewport()
+    page.click(".node-blocking")
+    expect(page.get_by_role("heading", level=1)).to_have_text("album.geotag")
+
+
 def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
     with engine.begin() as connection:
         brooq.enqueue_many(connection, [brooq.Job("email.send"), brooq.Job("t"), brooq.Job("t")])
@@ -124,6 +154,7 @@ def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_p
 
     page.get_by_role("link", name="Jobs", exact=True).click()
     expect(page.locator("#select-all")).to_be_hidden()
+    page.click("#filter-more-summary")
     page.fill("#filter-topic", "t")
     page.click("#filter-submit")
     page.locator("[name=id]").first.check()
@@ -131,6 +162,7 @@ def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_p
     page.click("#confirm")
     expect(page.get_by_role("heading", level=1)).to_have_text("1 job canceled")
     page.click("#back")
+    page.locator("[name=id]").first.check()
     page.click("#cancel-matching")
     page.click("#confirm")
     expect(page.get_by_role("heading", level=1)).to_have_text("1 job canceled")

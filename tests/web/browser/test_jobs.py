@@ -8,8 +8,10 @@ from sqlalchemy import Engine, text
 
 from tests.support.browser import (
     BROWSER_MARKS,
+    PHONE,
     OpenPage,
     Serve,
+    find_violations,
     insert_rows,
 )
 from tests.support.queues import count_by_state
@@ -30,6 +32,7 @@ def test_paginate_and_cancel_all_matches(
     monkeypatch.setattr("sqlalchemy_brooq.web.views.PAGE_SIZE", 5)
     insert_jobs(engine, "pending", topic="bulk.topic", count=30)
     page = open_page(f"{serve()}/jobs")
+    page.click("#filter-more-summary")
     page.fill("#filter-topic", "bulk.topic")
     page.check("#filter-pending")
     page.click("#filter-submit")
@@ -40,17 +43,19 @@ def test_paginate_and_cancel_all_matches(
     visited = [first]
     for number in (2, 3, 4):
         page.click("#page-next")
-        expect(page.locator("#results-title")).to_have_text(f"Page {number}")
+        expect(page.locator("#results-title")).to_have_text(f"Jobs {5 * number - 4} to {5 * number}")
         visited.append(listed_ids(page))
     assert len({job_id for ids in visited for job_id in ids}) == 20
     page.click("#page-previous")
-    expect(page.locator("#results-title")).to_have_text("Page 3")
+    expect(page.locator("#results-title")).to_have_text("Jobs 11 to 15")
     assert listed_ids(page) == visited[2]
     page.click("#page-previous")
     page.click("#page-previous")
     expect(page.locator("#page-previous")).to_have_count(0)
     assert listed_ids(page) == first
 
+    expect(page.locator("#cancel-matching")).to_be_hidden()
+    page.check("#select-all")
     page.click("#cancel-matching")
     expect(page.get_by_role("heading", level=1)).to_have_text("Cancel 30 jobs?")
     assert count_by_state(engine) == {"pending": 30}
@@ -93,8 +98,8 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     page = open_page(f"{serve()}/jobs")
     expect(page.locator("#results-title")).to_have_text("3 jobs")
 
-    page.fill("#filter-q", "order 7")
-    page.click("#filter-submit")
+    page.fill("#search", "order 7")
+    page.click("#search-submit")
     expect(page.locator("#results-title")).to_have_text("1 job")
     page.click("#filter-clear")
     page.click("#filter-more-summary")
@@ -102,10 +107,12 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     page.fill("#filter-value", "42")
     page.click("#filter-submit")
     expect(page.locator("#results-title")).to_have_text("1 job")
+    page.click("#filter-more-summary")
     page.fill("#filter-value", "43")
     page.click("#filter-submit")
     expect(page.locator("#results")).to_contain_text("No matching jobs")
     page.click("#filter-clear")
+    page.click("#filter-more-summary")
     page.select_option("#filter-clock", "ended")
     page.select_option("#filter-within", "1h")
     page.click("#filter-submit")
@@ -113,6 +120,8 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     expect(page.locator("#cancel-matching")).to_have_count(0)
 
     job_id = listed_ids(page)[0]
+    page.click("#chip-within")
+    expect(page.locator("#results-title")).to_have_text("3 jobs")
     page.fill("#search", "42")
     page.press("#search", "Enter")
     expect(page.locator(".preview")).to_have_text('"customer": {"id": 42}')
@@ -121,3 +130,19 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     page.fill("#search", job_id[-8:])
     page.press("#search", "Enter")
     expect(page.locator(".full-id")).to_have_text(job_id)
+
+
+def test_failure_leads_to_its_jobs_on_the_first_screen_of_a_phone(
+    engine: Engine, serve: Serve, open_page: OpenPage
+) -> None:
+    insert_jobs(engine, "dead", count=20, last_error="'CardError: Request ' || gen_random_uuid() || ' was declined'")
+    insert_jobs(engine, "dead", last_error="'CardError: Request 7 timed out'")
+    page = open_page(serve(), viewport=PHONE)
+
+    page.click("#failure-1")
+
+    expect(page.locator(".jobs tbody tr").first).to_be_in_viewport(ratio=1)
+    assert find_violations(page) == []
+    page.click("#replay-matching")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Replay 20 jobs?")
+    expect(page.locator("dl")).to_contain_text("was declined")

@@ -52,6 +52,7 @@ def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve
     page.fill("#filter-error", "502")
     page.click("#filter-submit")
     expect(page.locator("#results .id")).to_have_count(1)
+    page.check("#select-all")
     page.click("#retry-matching")
     page.click("#confirm")
     expect(page.locator("h1")).to_have_text("1 job made ready")

@@ -1,0 +1,119 @@
+"""Whether the backlog is growing, and when the ready jobs will be done."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cached_property
+from typing import Final, Literal
+
+from sqlalchemy_brooq.admin import stats
+from sqlalchemy_brooq.admin.jobs import fetch_rows
+from sqlalchemy_brooq.admin.stats import Throughput, TopicOverview
+from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+
+MINUTE: Final = timedelta(minutes=1)
+MINUTES: Final = 60
+RECENT_MINUTES: Final = 10
+"""The period over which rates are averaged."""
+STEADY_SHARE: Final = 0.05
+"""Rates that differ by no more than this share count as equal."""
+
+
+@dataclass(frozen=True)
+class Traffic:
+    """The jobs enqueued and finished in each minute of the last hour, by topic. The last minute is not over."""
+
+    throughput: Throughput
+    enqueued: Mapping[str, Sequence[int]]
+    is_estimated: bool
+    as_of: datetime
+
+    @cached_property
+    def finished(self) -> Mapping[str, Sequence[int]]:
+        """The jobs that have finished in any state."""
+        return {
+            topic: [sum(counts) for counts in zip(series.done, series.dead, series.canceled, strict=True)]
+            for topic, series in self.throughput.topics.items()
+        }
+
+    def per_minute(self, counts: Sequence[int]) -> float:
+        """Return the average of the last few *counts*."""
+        return sum(counts) / ((self.as_of - self.throughput.bucket_starts[-len(counts)]) / MINUTE)
+
+
+class Backlog:
+    """The traffic of some *topics*, and what it means for their ready jobs.
+
+    Attributes:
+        enqueued, finished: Jobs in each of the `minutes`.
+        enqueue_rate, finish_rate: Jobs per minute in the last `RECENT_MINUTES`.
+        moving: The ready jobs of the topics that are finishing jobs.
+        time_left: When the slowest of those topics will have finished the jobs that are ready now.
+        stalled: The ready jobs of the other topics, by topic.
+    """
+
+    def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview]) -> None:
+        self.minutes = traffic.throughput.bucket_starts
+        self.enqueued = _add_up(traffic.enqueued, topics)
+        self.finished = _add_up(traffic.finished, topics)
+        self.enqueue_rate = traffic.per_minute(self.enqueued[-RECENT_MINUTES:])
+        self.finish_rate = traffic.per_minute(self.finished[-RECENT_MINUTES:])
+        self.is_estimated = traffic.is_estimated
+        self.is_known = all(topic.ready is not None for topic in topics)
+        self.has_held_keys = any(topic.ready and topic.held_keys for topic in topics)
+        self.moving = 0
+        self.time_left = timedelta(0)
+        self.stalled: dict[str, int] = {}
+        for topic in topics:
+            if not topic.ready:
+                continue
+            if speed := _current_speed(traffic, topic):
+                self.moving += topic.ready
+                self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
+            else:
+                self.stalled[topic.topic] = topic.ready
+
+    @property
+    def trend(self) -> Literal["empty", "growing", "shrinking", "steady"]:
+        """How the backlog changes. Without ready jobs, a surplus of new jobs is only scheduled for later."""
+        if self.is_known and not self.moving and not self.stalled:
+            return "empty"
+        if abs(self.enqueue_rate - self.finish_rate) <= STEADY_SHARE * self.finish_rate:
+            return "steady"
+        return "growing" if self.enqueue_rate > self.finish_rate else "shrinking"
+
+
+def get_traffic(transactions: Transactions, *, timeout: timedelta) -> Traffic:
+    """Count the jobs of the last hour. Those that retention has deleted are missing from both counts."""
+    hour = stats.throughput(transactions, MINUTE * MINUTES, MINUTES, timeout=timeout)
+    minutes = hour.bucket_starts
+    ((recent,),) = fetch_rows(transactions, stats_sql.count_enqueued(minutes[0], stats.MAX_EXACT_JOBS + 1), timeout)
+    is_estimated = recent > stats.MAX_EXACT_JOBS
+    if is_estimated:
+        statement = stats_sql.estimated_enqueued(minutes[0], MINUTE, MINUTES, stats.THROUGHPUT_SAMPLE_SIZE)
+    else:
+        statement = stats_sql.enqueued(minutes[0], MINUTE)
+    enqueued = defaultdict[str, list[int]](lambda: [0] * MINUTES)
+    for topic, bucket, jobs in fetch_rows(transactions, statement, timeout):
+        enqueued[topic][stats.bucket_index(bucket, minutes, MINUTE)] += jobs
+    ((now,),) = fetch_rows(transactions, stats_sql.current_time(), timeout)
+    return Traffic(hour, dict(enqueued), is_estimated or hour.is_estimated, now)
+
+
+def _add_up(counts: Mapping[str, Sequence[int]], topics: Sequence[TopicOverview]) -> list[int]:
+    selected = [counts[topic.topic] for topic in topics if topic.topic in counts]
+    return [sum(series[minute] for series in selected) for minute in range(MINUTES)]
+
+
+def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:
+    """Return how many jobs of *topic* finish per minute; zero if it has stopped."""
+    recent = traffic.finished.get(topic.topic, [])[-RECENT_MINUTES:]
+    if topic.paused or topic.held or topic.unserved or not any(recent):
+        return 0
+    # The idle minutes before a burst say nothing about its speed.
+    first = next(index for index, count in enumerate(recent) if count)
+    return traffic.per_minute(recent[first:])
