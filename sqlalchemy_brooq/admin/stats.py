@@ -43,7 +43,7 @@ MAX_FAILURES: Final = 10_000
 MAX_FAILURE_GROUPS: Final = 20
 MAX_EXACT_JOBS: Final = 100_000
 """If more jobs have finished in its period, a throughput is estimated."""
-THROUGHPUT_SAMPLE_SIZE: Final = 40_000
+THROUGHPUT_SAMPLE_SIZE: Final = 25_000
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)

@@ -12,6 +12,7 @@ from uuid import UUID
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import workflows as workflows_sql
+from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.states import BLOCKED, UNFINISHED, UNSUCCESSFUL
 
 MAX_JOBS: Final = 5_000
@@ -32,6 +33,7 @@ class Member:
     is_hook: bool
     replays: UUID | None
     parents: Sequence[UUID]
+    """They may include duplicates, and IDs that no job has."""
     optional_parents: Sequence[UUID]
     """The parents that may end in any state."""
 
@@ -86,7 +88,7 @@ def get_workflow(transactions: Transactions, job_id: UUID, *, timeout: timedelta
     """Return the workflow of a job, which may be its only member. Of a large one, the nearest jobs are read."""
     rows = fetch_rows(transactions, workflows_sql.connected_jobs(job_id, MAX_JOBS, MAX_RELATIVES), timeout)
     members = [Member(*row) for row in rows]
-    child_counts = Counter(parent for job in members for parent in job.parents)
+    child_counts = Counter(parent for job in members for parent in set(job.parents) - {UNRESOLVED})
     most_relatives = max([*child_counts.values(), *(len(job.parents) for job in members)], default=0)
     return Workflow(members, is_partial=len(members) >= MAX_JOBS or most_relatives >= MAX_RELATIVES)
 

@@ -324,7 +324,8 @@ class Backend:
 
     def _find_dead(self) -> stats.DeadJobs:
         """Return the dead jobs of the last day. As part of a cache key, they make the entry expire with them."""
-        return self._cached(self.get_max_age().day, stats.find_dead)
+        # Not by index, because a parallel scan is faster if most of the table is from the last day.
+        return self._cache.get("dead", self.get_max_age().day, lambda: self._query(stats.find_dead))
 
     def _cached(self, ttl: timedelta, function: Callable[..., _T], *args: Hashable, **kwargs: Hashable) -> _T:
         key = (function, *args, *kwargs.items())

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
@@ -113,8 +114,11 @@ def _live_section(name: str, rule: str) -> Callable[[_GetContext], _GetContext]:
 @views.get("/")
 def overview() -> str:
     """Show the statistics, charts, running jobs, failures and dead jobs."""
-    context = _summary_context() | _activity_context() | _running_context() | _failures_context() | _dead_context()
-    return render_template("overview.html", **context)
+    # Grouping the failures takes the longest, so it runs beside the rest, as it does when a browser refreshes them.
+    with ThreadPoolExecutor(1, "brooq-web-failures") as pool:
+        failures = pool.submit(_catch_timeout, current_backend().list_failures)
+        context = _summary_context() | _running_context() | _dead_context()
+    return render_template("overview.html", failures=failures.result(), **context)
 
 
 @views.post("/topics/<any(pause, resume):action>")
@@ -296,6 +300,7 @@ def _summary_context() -> dict[str, Any]:
         "invalid_schedules": _catch_timeout(backend.list_invalid_schedules),
         **_backlog_context(backend.list_topics),
         **_activity_context(),
+        "topic": None,
     }
 
 

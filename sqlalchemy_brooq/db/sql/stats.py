@@ -175,8 +175,9 @@ def often_requeued(times: int, limit: int) -> AnySelect:
 def recently_dead(topics: Collection[str], period: timedelta, limit: int) -> AnySelect:
     """Select (id, topic, died_at) of up to *limit* jobs that died within *period*, latest first, in Unix time."""
     died = in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - exact_interval(period)
-    jobs = select(JOB.c.id, JOB.c.topic, to_seconds(JOB.c.updated_at).label("died_at"))
-    return jobs.where(*died, *match_topics(topics)).order_by(JOB.c.updated_at.desc()).limit(limit)
+    died_at = to_seconds(JOB.c.updated_at).label("died_at")
+    jobs = select(JOB.c.id, JOB.c.topic, died_at).where(*died, *match_topics(topics))
+    return jobs.order_by(JOB.c.updated_at.desc()).limit(limit)
 
 
 def failure_groups(

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import and_, case, cast, func, literal, select, true
+from sqlalchemy import and_, case, cast, func, literal, null, select, true
 from sqlalchemy.dialects.postgresql import ARRAY, array
 from sqlalchemy.sql.expression import ColumnElement
 from sqlalchemy.types import Text, Uuid
@@ -16,7 +16,7 @@ from sqlalchemy_brooq.db.sql.replays import IS_REPLAY, REPLAY
 from sqlalchemy_brooq.models import DEPENDENCY, JOB
 from sqlalchemy_brooq.states import HOOK_FOR
 
-_UUID_PATTERN = "^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
+_UUID_PATTERN: Final = "^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 
 
 def connected_jobs(job_id: UUID, limit: int, max_relatives: int) -> AnySelect:
@@ -33,7 +33,8 @@ def connected_jobs(job_id: UUID, limit: int, max_relatives: int) -> AnySelect:
     replays = case((original.regexp_match(_UUID_PATTERN), cast(original, Uuid)))  # plain SQL can write any JSON
     replay = select(REPLAY.c.id).where(IS_REPLAY).correlate(JOB).scalar_subquery()
     # waits_for leads to the blocking job even if there are too many parents to follow.
-    neighbors = array([JOB.c.waits_for, replays, replay]) + ids(parents_of(JOB.c.id)) + ids(children_of(JOB.c.id))
+    parents = array([JOB.c.waits_for]) + ids(parents_of(JOB.c.id))
+    neighbors = array([replays, replay]) + parents + ids(children_of(JOB.c.id))
 
     found = select(cast(literal(job_id, Uuid), Uuid).label("id")).cte("found", recursive=True)
     of_job = select(neighbors).where(JOB.c.id == found.c.id).correlate(found).scalar_subquery()
@@ -46,7 +47,7 @@ def connected_jobs(job_id: UUID, limit: int, max_relatives: int) -> AnySelect:
         has_failed_parent.is_(true()).label("has_failed_parent"),
         cast(JOB.c.meta[HOOK_FOR], Text).is_not(None).label("is_hook"),
         replays.label("replays"),
-        ids(parents_of(JOB.c.id)).label("parents"),
+        func.array_remove(parents, null(), type_=ARRAY(Uuid)).label("parents"),
         ids(parents_of(JOB.c.id).where(~DEPENDENCY.c.required)).label("optional_parents"),
     )
     # The inner LIMIT forces one index lookup per job. The outer one ends the recursion.

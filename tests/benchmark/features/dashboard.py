@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import html
 import os
 import re
@@ -107,6 +108,7 @@ def _find_pages(client: FlaskClient) -> dict[str, str]:
 def _time_first_load(engine: Engine, path: str) -> float:
     """Return the milliseconds that a new dashboard takes for *path*."""
     client = _open_dashboard(engine)
+    gc.collect()  # the garbage of the previous dashboard
     started = time.perf_counter()
     _get(client, path)
     return (time.perf_counter() - started) * 1000

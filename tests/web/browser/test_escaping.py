@@ -121,5 +121,5 @@ def test_query_parameters_are_escaped(serve: Serve, open_page: OpenPage) -> None
         page.goto(
             f"{base_url}/jobs?{urlencode({field: ALL_ATTACKS, 'value': ALL_ATTACKS, 'until': '2026-12-01T10:00'})}"
         )
-        expect(page.locator("#filter-submit")).to_be_visible()
+        expect(page.locator("#search-submit")).to_be_visible()
         assert page.evaluate("document.querySelectorAll('b, base, img, script:not([src])').length") == 0

@@ -49,6 +49,7 @@ def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve
     insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 402'")
     page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)) + "/jobs")
 
+    page.click("#filter-more-summary")
     page.fill("#filter-error", "502")
     page.click("#filter-submit")
     expect(page.locator("#results .id")).to_have_count(1)
