@@ -313,19 +313,21 @@ class Backend:
             return stats.Volume(0, 0, 0)
 
     def _count_topics(self, topics: tuple[str, ...]) -> list[stats.TopicOverview]:
+        max_age = self.get_max_age()
+        is_large = self._get_volume().last_day > stats.MAX_EXACT_JOBS
         day = None
-        if self._get_volume().last_day > stats.MAX_EXACT_JOBS:
+        if is_large:
+            counts = self._cached(max_age.hour, stats.overview_counts, topics, last_day=False)
             with suppress(QueryTimeout):
                 day = self.get_throughput(*DAY_BUCKETS)
-        max_age = self.get_max_age()
-        counts = self._cached(max_age.hour if day else max_age.day, stats.overview_counts, topics, last_day=day is None)
+        if day is None:
+            counts = self._cached(max_age.day, stats.overview_counts, topics)
         overview = partial(self._query, stats.topic_overview, topics, counts, day)
         return list(map(self._redact_topic, self._cache.get(("topics", topics), CACHE_TTL, overview)))
 
     def _find_dead(self) -> stats.DeadJobs:
         """Return the dead jobs of the last day. As part of a cache key, they make the entry expire with them."""
-        # Not by index, because a parallel scan is faster if most of the table is from the last day.
-        return self._cache.get("dead", self.get_max_age().day, lambda: self._query(stats.find_dead))
+        return self._cached(self.get_max_age().day, stats.find_dead)
 
     def _cached(self, ttl: timedelta, function: Callable[..., _T], *args: Hashable, **kwargs: Hashable) -> _T:
         key = (function, *args, *kwargs.items())

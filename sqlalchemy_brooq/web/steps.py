@@ -75,7 +75,8 @@ def _wait_entry(job: JobDetails, message: Message) -> Entry:
     if message.name in job.awaited_messages and message.deadline:
         text = f"waiting for this message until {format_timestamp(message.deadline)} UTC"
         return Entry("message", message.name, text, job.updated_at, job.as_of, is_current=True)
-    return Entry("message", message.name, "not sent", None, _now(job))
+    was_canceled_here = job.state is JobState.CANCELED and job.ran is None
+    return Entry("message", message.name, "not sent", None, _now(job), is_current=was_canceled_here)
 
 
 def _next_entry(job: JobDetails) -> Entry:

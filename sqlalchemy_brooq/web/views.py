@@ -293,12 +293,12 @@ def logout() -> ResponseReturnValue:
 def _summary_context() -> dict[str, Any]:
     backend, order = current_backend(), TopicOrder.parse(request.args)
     return {
+        **_backlog_context(backend.list_topics),  # first, because it need not wait for the scan for dead jobs
         "topics": _catch_timeout(lambda: order.sort(map(TopicRow, backend.list_topics()))),
         "order": order,
         "requested_page": request.args.get("page", type=int),
         "holders": _catch_timeout(backend.list_holders),
         "invalid_schedules": _catch_timeout(backend.list_invalid_schedules),
-        **_backlog_context(backend.list_topics),
         **_activity_context(),
         "topic": None,
     }
