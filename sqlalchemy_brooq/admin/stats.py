@@ -316,7 +316,7 @@ def topic_overview(
             series = day.topics.get(topic, _empty_series(0))
             totals = {state.value: sum(getattr(series, state)) for state in FINISHED_STATES}
             values[topic] |= {"last_day": totals, "is_last_day_estimated": day.is_estimated}
-    unknown = {name: None for names in (*timed_out, *counts.timed_out) for name in names}
+    unknown: dict[str, Any] = {name: None for names in (*timed_out, *counts.timed_out) for name in names}
     if unknown and not values:
         raise QueryTimeout(f"counting jobs took longer than {format_duration(timeout)} and was canceled")
     return [TopicOverview(topic, **values[topic], **unknown) for topic in sorted(topics or values)]

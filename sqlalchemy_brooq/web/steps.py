@@ -99,7 +99,8 @@ def _find_starts(job: JobDetails, entries: list[Entry]) -> None:
             was_awaited = any(each.name == entry.name and each.deadline for each in job.messages)
             if not was_awaited:
                 continue  # it was sent early, while a step was running
-            entry.start = entry.start or (previous and previous.end)
+            if entry.start is None and previous is not None:
+                entry.start = previous.end
         elif entry.kind != "sleep" and (entry.kind != "next" or job.ran is not None):
             entry.start = _start_of_step(job, entry, previous)
         previous = entry
