@@ -114,11 +114,8 @@ def _live_section(name: str, rule: str) -> Callable[[_GetContext], _GetContext]:
 @views.get("/")
 def overview() -> str:
     """Show the statistics, charts, running jobs, failures and dead jobs."""
-    # Grouping the failures takes the longest, so it runs beside the rest, as it does when a browser refreshes them.
-    with ThreadPoolExecutor(1, "brooq-web-failures") as pool:
-        failures = pool.submit(_catch_timeout, current_backend().list_failures)
-        context = _summary_context() | _running_context() | _dead_context()
-    return render_template("overview.html", failures=failures.result(), **context)
+    context = _with_failures(None, lambda: _summary_context() | _running_context() | _dead_context())
+    return render_template("overview.html", **context)
 
 
 @views.post("/topics/<any(pause, resume):action>")
@@ -426,6 +423,13 @@ def _schedules_context() -> dict[str, Any]:
     return {"params": _schedule_params(), "page": _catch_timeout(current_backend().list_schedules, search)}
 
 
+def _with_failures(topic: str | None, get_context: _GetContext) -> dict[str, Any]:
+    """Add the failures to a page's context. They take the longest, so they run beside the rest, as in a refresh."""
+    with ThreadPoolExecutor(1, "brooq-web-failures") as pool:
+        failures = pool.submit(_catch_timeout, current_backend().list_failures, topic)
+        return get_context() | {"failures": failures.result()}
+
+
 def _backlog_context(count_topics: Callable[[], list[stats.TopicOverview]]) -> dict[str, Any]:
     backend = current_backend()
     return {
@@ -480,7 +484,7 @@ def _topic_names_context(search: str) -> dict[str, Any]:
 
 
 def _render_topic(form: LimitsForm | None = None, error: str | None = None) -> str:
-    context = _topic_context() | _failures_context() | _durations_context() | _activity_context()
+    context = _with_failures(_read_topic(), lambda: _durations_context() | _topic_context() | _activity_context())
     if form is None and isinstance(status := context["status"], TopicStatus):
         form = LimitsForm.from_override(status.limits.override)
     message = _TOPIC_MESSAGES.get(request.args.get("note", ""))

@@ -77,6 +77,8 @@ def test_jobs_json(engine: Engine, database_url: URL) -> None:
         "requeues": 0,
         "is_ready": False,
         "is_blocked": False,
+        "is_between_batches": False,
+        "awaited_messages": [],
         "is_worker_gone": True,
         "replayed_by": None,
         "locked_by": "w1",
