@@ -107,6 +107,7 @@ def test_job_data_is_escaped(engine: Engine, serve: Serve, open_page: OpenPage) 
     page.click("#topic-jobs")
     expect(page.locator("#results-title")).to_have_text("1 job")
     expect(page.locator("#filter-topic")).to_have_value(ATTACKS["script"])
+    page.check("#select-all")
     page.click("#cancel-matching")
     expect(page.locator(".details")).to_contain_text(ATTACKS["script"])
     assert_no_overflow(page)
@@ -120,5 +121,5 @@ def test_query_parameters_are_escaped(serve: Serve, open_page: OpenPage) -> None
         page.goto(
             f"{base_url}/jobs?{urlencode({field: ALL_ATTACKS, 'value': ALL_ATTACKS, 'until': '2026-12-01T10:00'})}"
         )
-        expect(page.locator("#filter-submit")).to_be_visible()
+        expect(page.locator("#search-submit")).to_be_visible()
         assert page.evaluate("document.querySelectorAll('b, base, img, script:not([src])').length") == 0
