@@ -14,6 +14,7 @@ from uuid import UUID
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.models import OPTION_COLUMNS
 from sqlalchemy_brooq.models.attribution import Attribution
+from sqlalchemy_brooq.states import CELERY_MESSAGE
 
 _View = TypeVar("_View", bound=Any)
 
@@ -49,7 +50,7 @@ class RawJson:
 
 
 class Redactor:
-    """Hides the values of masked fields.
+    """Hides the values of masked fields, and the serialized arguments of Celery tasks.
 
     Args:
         masks: Field names, matched case-insensitively at any depth. A dotted path such as ``card.number`` only matches
@@ -61,7 +62,8 @@ class Redactor:
         self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in _to_list(masks))
         if self.covers(["last_error"]) or self.covers(["errors", "error"]):
             self._masks |= _ERROR_MASKS
-        self._lengths = {len(mask) for mask in self._masks}
+        self._applied = self._masks | {(CELERY_MESSAGE,)}
+        self._lengths = {len(mask) for mask in self._applied}
 
     def __bool__(self) -> bool:
         return bool(self._masks)
@@ -83,7 +85,8 @@ class Redactor:
         if self.covers(parents):
             return RawJson(f'"{HIDDEN}"')
         parts, position = [], 0
-        for start, end in self._masked_spans(document.text, parents) if self._masks else ():
+        may_match = self._masks or CELERY_MESSAGE in document.text
+        for start, end in self._masked_spans(document.text, parents) if may_match else ():
             parts += [document.text[position:start], f'"{HIDDEN}"']
             position = end
         return RawJson("".join([*parts, document.text[position:]]))
@@ -113,7 +116,7 @@ class Redactor:
         for token in tokens:
             if token["colon"]:
                 path[stack[-1] :] = json.loads(token["string"]).casefold().split(".")
-                if any(tuple(path[-length:]) in self._masks for length in self._lengths):
+                if any(tuple(path[-length:]) in self._applied for length in self._lengths):
                     yield token.end(), _skip_value(tokens)
             elif token[0] in ("{", "["):
                 stack.append(len(path))

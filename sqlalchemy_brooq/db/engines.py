@@ -14,6 +14,8 @@ import inspect
 import math
 import re
 import ssl
+import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from functools import partial
@@ -24,13 +26,14 @@ from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.exc import DisconnectionError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
-from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED, is_autocommit
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import LifecycleError, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
 from sqlalchemy_brooq.util import compat
+from sqlalchemy_brooq.util.forks import keep_alive
 
 _CLIENT_ARGUMENT: Final = re.compile(
     r"autocommit|command_timeout|context|loop|tcp_keepalive|\w+_(class|factory)"
@@ -70,6 +73,8 @@ class Database:
         self._worker_engine = worker_engine
         self._derived: Engine | None = None
         self._derived_from: object = None
+        self._second_pool = _SecondPool()
+        weakref.finalize(self, self._second_pool.close)
 
     @property
     def is_simulated(self) -> bool:
@@ -142,6 +147,11 @@ class Database:
             self._derived, self._derived_from = create_psycopg_engine(source, pooler_mode=pooler_mode), inputs
         return self._derived
 
+    def engine_with_second_pool(self) -> Engine:
+        """Return the application's sync engine with a copy of its pool, for callers that may hold a connection."""
+        engine = sync_engine(self.engine)
+        return engine if self.is_simulated else compat.with_pool(engine, self._second_pool.get(engine))
+
     def check_pool(self) -> None:
         """Raise `LifecycleError` if the engine's pool shares one connection between all threads."""
         pool = sync_engine(self.engine).pool
@@ -183,12 +193,14 @@ class Database:
 
     def detach_after_fork(self) -> None:
         """Make the engines open new connections in a forked child, without closing the parent's."""
+        self._second_pool.detach_after_fork()
         for engine in (self.engine, self._worker_engine, self._derived):
             if engine is not None:
                 sync_engine(engine).dispose(close=False)
 
     def close(self) -> None:
-        """Dispose of the engine that was created here, if any."""
+        """Dispose of the engine and the pool that were created here, if any."""
+        self._second_pool.close()
         if self._derived is not None:
             self._derived.dispose()
 
@@ -202,6 +214,32 @@ class Database:
         if isinstance(factory, type) and factory is self.session_class():
             return lambda: factory(bind=self.engine)
         return factory
+
+
+class _SecondPool:
+    """A copy of an engine's pool. It is created on first use, and its connections are closed with the engine's."""
+
+    def __init__(self) -> None:
+        self._pool: Pool | None = None
+        self._lock = threading.Lock()
+
+    def get(self, engine: Engine) -> Pool:
+        with self._lock:
+            if self._pool is None:
+                self._pool = engine.pool.recreate()
+                event.listen(engine, "engine_disposed", self.close)
+            return self._pool
+
+    def close(self, _engine: Engine | None = None) -> None:
+        if (pool := self._pool) is not None:
+            self._pool = pool.recreate()
+            pool.dispose()
+
+    def detach_after_fork(self) -> None:
+        self._lock = threading.Lock()
+        if (pool := self._pool) is not None:
+            keep_alive(pool)
+            self._pool = pool.recreate()
 
 
 def begin_read_committed(session: Session) -> None:

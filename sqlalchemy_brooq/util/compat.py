@@ -7,6 +7,7 @@ documentation lists these names, and the few uses that cannot be moved here. Tes
 from __future__ import annotations
 
 import atexit
+import copy
 import sys
 import traceback
 from _queue import SimpleQueue
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar, cast
 
 from sqlalchemy import Connection, Dialect, Engine, Executable, Pool, PoolProxiedConnection, Table
+from sqlalchemy.engine.base import OptionEngine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.collections import collection_adapter
@@ -147,6 +149,16 @@ def event_listeners(engine: Engine) -> list[tuple[str, Callable[..., Any]]]:
 def wrap_connection(engine: Engine, pooled: PoolProxiedConnection) -> Connection:
     """Return a connection of *engine* that uses *pooled*, which may come from another pool."""
     return Connection(engine, connection=pooled)
+
+
+def with_pool(engine: Engine, pool: Pool) -> Engine:
+    """Return an engine that shares the dialect, options and current listeners of *engine*, but uses *pool*."""
+    clone: Any = copy.copy(engine)
+    if isinstance(clone, OptionEngine):  # from execution_options(); its pool is that of the engine behind it
+        clone._proxied = with_pool(clone._proxied, pool)  # noqa: SLF001
+    else:
+        clone.pool = pool
+    return cast("Engine", clone)
 
 
 def wrap_error(error: Exception, dialect: Dialect) -> DBAPIError:

@@ -16,6 +16,7 @@ from sqlalchemy import URL, delete, select
 from sqlalchemy.exc import IntegrityError
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.testing import drain, rolled_back
 from tests.support.commands import render_url
 from tests.support.doc_pages import blocks
 from tests.support.processes import ROOT
@@ -61,20 +62,17 @@ def get(app: Any, path: str) -> Any:
     return import_module("webob").Request.blank(path).get_response(app)
 
 
-def test_task_that_has_not_moved_runs_in_celery(shop: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    celery = shop.background.celery
-    shop.background.MOVED.clear()
-    with shop.Session.begin() as session:
-        shop.background.enqueue(session, "mail.welcome", 1)
+def test_old_name_calls_the_native_task(shop: Any, capsys: pytest.CaptureFixture[str]) -> None:
+    def old_welcome(user_id: int) -> None:
+        shop.tasks.welcome(user_id)
 
-    with celery.connection() as connection, connection.SimpleQueue("celery") as messages:
-        message = messages.get_nowait()
-        message.ack()
-    args, kwargs, _ = message.payload
-    celery.tasks[message.headers["task"]].apply(args, kwargs, throw=True)
+    celery = shop.background.celery
+    task = celery.task(old_welcome, shared=False)
+    with rolled_back(celery.register_tasks()) as session:
+        task.delay(1)
+        drain(session, shop.queue)
 
     assert capsys.readouterr().out == "welcome, ada@post.example\n"
-    assert stored(shop, brooq.Job.id) == []
 
 
 def test_failed_view_enqueues_nothing(shop: Any) -> None:

@@ -98,7 +98,8 @@ def test_internal_name_is_recognized(source: str) -> None:
 
 
 def test_internal_names_are_confined_to_compat() -> None:
-    trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py") if path != Path(compat.__file__)}
+    allowed = {Path(compat.__file__), PACKAGE / "contrib/celery/internals.py"}
+    trees = {path: ast.parse(path.read_text()) for path in PACKAGE.rglob("*.py") if path not in allowed}
     known = PUBLIC_NAMES | {name for tree in trees.values() for name in own_names(tree) if is_private(name)}
 
     foreign = {(path.name, name) for path, tree in trees.items() for name in internal_names(tree) if name not in known}

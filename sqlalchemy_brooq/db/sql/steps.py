@@ -15,14 +15,27 @@ Progress commits together with `renewed_attempts`. A replay that continues gets 
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import any_, bindparam, cast, delete, or_, select, update
+from sqlalchemy import any_, bindparam, case, cast, delete, or_, select, update
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
 from sqlalchemy.types import Text
 
-from sqlalchemy_brooq.db.sql.common import JOB_ID, NOW, TEXT_ARRAY, TIMESTAMP, WORKER, AnySelect, held, materialized
+from sqlalchemy_brooq.db.sql.common import (
+    JOB_ID,
+    NOW,
+    TEXT_ARRAY,
+    TIMESTAMP,
+    WORKER,
+    AnySelect,
+    held,
+    is_json,
+    json_object,
+    materialized,
+    per_row,
+)
 from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
 
@@ -61,6 +74,21 @@ def delete_steps() -> Executable:
     job = while_held().cte("job_held")
     is_given = STEP.c.job_id == select(job).scalar_subquery(), STEP.c.name == any_(bindparam("steps", type_=TEXT_ARRAY))
     return select(job).add_cte(delete(STEP).where(*is_given).cte("deleted"))
+
+
+@cache
+def update_held(*columns: str) -> Executable:
+    """Merge the object ``json`` into a job's ``meta``, and set each of *columns* to ``new_<column>``.
+
+    Returns the job's ID, with the fence of `while_held`.
+    """
+    job = while_held().cte("job_held")
+    meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
+    merged = per_row(meta.concat(cast(bindparam("json", type_=Text), JSONB)))
+    # updated_at is indexed. If it stays the same, PostgreSQL can update the row without touching any index.
+    values: dict[str, Any] = {"meta": merged, "updated_at": JOB.c.updated_at}
+    values |= {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
+    return update(JOB).where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(JOB.c.id)
 
 
 def renewed_attempts(*, is_running: bool) -> dict[str, int]:

@@ -28,6 +28,8 @@ class UncommittedJobs:
     def __init__(self, session: Session) -> None:
         self.is_end_intended = False
         """Whether the transaction ends on purpose, as by a commit or a rollback."""
+        self.task_names: dict[str, set[str]] = {}
+        """The tasks to name in the warning about a topic, where the topic does not identify them."""
         self._identity_map = ref(session.identity_map)  # weak, so that closing the session frees the map
         self._unwritten_topics: set[str] = set()
         self._autocommitting: set[Connection] = set()
@@ -50,7 +52,7 @@ class UncommittedJobs:
         for connection, changes in written:
             if self._was_rolled_back(session, connection):
                 topics.update(topic for topic, created in changes.counts if created)
-        topics -= _warned_topics
+        topics = {subject for topic in topics for subject in self._describe(topic)} - _warned_topics
         if not topics or self.is_end_intended or self._is_exception_in_flight():
             return
         _warned_topics.update(topics)
@@ -60,6 +62,9 @@ class UncommittedJobs:
                 " call session.commit() after adding the job",
                 topic,
             )
+
+    def _describe(self, topic: str) -> list[str]:
+        return [f"{topic} (task {name})" for name in self.task_names.get(topic, ())] or [topic]
 
     def _was_rolled_back(self, session: Session, connection: Connection) -> bool:
         # A session that has joined the transaction of a connection leaves the commit to the connection's owner.

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
 from sqlalchemy_brooq.config import ResolvedOptions
@@ -68,6 +68,13 @@ class Stage(Enum):
     """The outcome was written, or never will be."""
 
 
+class Deadline(NamedTuple):
+    """The `time.monotonic` value at which the watchdog gives up on a handler, and the error for its job."""
+
+    at: float
+    error: Exception
+
+
 class Abortable(Protocol):
     """The connection of an attempt's transaction."""
 
@@ -88,6 +95,8 @@ class Attempt:
     start_by: float = math.inf
     """The job's ``expires_at``, after which the handler must not start. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
+    deadline: Deadline | None = None
+    """A limit that a handler in ``contrib`` has set, because the jobs of its topic have different ones."""
     written_progress: Progress | None = None
     interrupted_at: float | None = None
     hung: bool = False
@@ -111,7 +120,7 @@ class Attempt:
     _concluded: bool = False
     # The task or thread that receives an interruption. If both are None, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
-    _thread: _InterruptibleThread | None = None
+    _thread: InterruptibleThread | None = None
     # The connection of the attempt's transaction is in the first field while application code uses it, and in the
     # second while the worker waits for a response.
     _handler_connection: Abortable | None = None
@@ -226,7 +235,7 @@ class Attempt:
     @contextlib.contextmanager
     def raising_interruptions(self) -> Iterator[None]:
         """Raise interruptions asynchronously in this thread inside the block, for ``interrupt="raise"``."""
-        thread = self._thread = _InterruptibleThread()
+        thread = self._thread = InterruptibleThread()
         try:
             self.claim.check()
             yield
@@ -303,7 +312,7 @@ class Attempt:
             return connection is not None
 
 
-class _InterruptibleThread:
+class InterruptibleThread:
     """The current thread, in which other threads can raise an exception."""
 
     def __init__(self) -> None:
@@ -311,7 +320,8 @@ class _InterruptibleThread:
         self._id = ctypes.c_ulong(threading.get_ident())
         self._lock = threading.Lock()
 
-    def throw(self, cause: Interruption) -> None:
+    def throw(self, cause: BaseException) -> None:
+        """Raise an exception of the class of *cause* in the thread, when it next runs Python code."""
         with self._lock:
             if self.accepts_exceptions:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, ctypes.py_object(type(cause)))

@@ -26,6 +26,14 @@ MAX_DEPLOYMENT_DELAY: Final = timedelta(minutes=1)
 _MAX_DOUBLINGS: Final = 62
 
 
+class Decided(errors.Signal):
+    """Ends an attempt with *outcome*, whatever the options say. It is for handlers in ``contrib``."""
+
+    def __init__(self, outcome: Outcome) -> None:
+        super().__init__(f"the job is {outcome.state}")
+        self.outcome = outcome
+
+
 def backoff(attempt: int, base: timedelta, cap: timedelta, *, rng: Callable[[], float] = random.random) -> timedelta:
     """Return the delay before the next attempt: exponential, with equal jitter.
 

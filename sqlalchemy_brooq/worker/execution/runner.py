@@ -210,6 +210,8 @@ class Runner:
 
     def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
         claim, options = attempt.claim, attempt.handler.options
+        if isinstance(error, retry.Decided):
+            return error.outcome
         if attempt.connecting and _is_unavailable(error):
             return retry.preserved(counted_attempts(claim), options, error)  # the handler was never called
         if self._expects_deployments and (outcome := retry.postpone_for_newer_worker(claim, options, error)):

@@ -18,17 +18,24 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, NoReturn
+from typing import Any, Final, Literal, NamedTuple, NoReturn, cast
 
 from sqlalchemy import Executable
 from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq.claim import claim_state
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.connection import Rows, reconnect_delays
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, format_error, is_transient, sqlstate
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import messages as messages_sql
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, RECEIVED_PREFIX, delete_steps, load_steps, save_step
+from sqlalchemy_brooq.db.sql.steps import (
+    ERROR_PREFIX,
+    RECEIVED_PREFIX,
+    delete_steps,
+    load_steps,
+    save_step,
+    update_held,
+)
 from sqlalchemy_brooq.errors import (
     Interruption,
     LeaseLost,
@@ -208,6 +215,14 @@ class AttemptSteps:
                 await asyncio.sleep(_POLL_INTERVAL)
             raise timeout
         return self._store.decode(message.value)
+
+    def update_job(self, meta: Mapping[str, Any], **columns: Any) -> None:
+        """Add the keys of *meta* to the job's ``meta``, and set its *columns*, for handlers in ``contrib``.
+
+        This is fenced and retried like a step. Unlike a step, it is not progress, and a replay does not get *meta*.
+        """
+        values = {f"new_{name}": value for name, value in columns.items()}
+        self._save("the job's state", self._store.execute, update_held(*columns), json=json.dumps(meta), **values)
 
     def forget_unhandled(self, error: BaseException) -> None:
         """Delete the stored errors that the task has not handled after all, because its attempt ends with *error*.
@@ -482,6 +497,12 @@ class AttemptSteps:
                     self._attempt.transaction_failed = True
                     raise
             self._claim.wait(next(delays))
+
+
+def open_attempt(claim: Claim) -> tuple[Attempt, AttemptSteps]:
+    """Return the attempt of a running *claim* and its access to the database, for handlers in ``contrib``."""
+    steps = cast("Callable[[Claim], AttemptSteps]", claim_state(claim).open_steps)(claim)
+    return steps._attempt, steps  # noqa: SLF001
 
 
 class _ParentWithoutResult(Parent):

@@ -261,6 +261,8 @@ class Watchdog(Service):
     def _check_timeouts(self, attempt: Attempt, elapsed: float) -> float:
         """Enforce the timeouts of *attempt*, and return the seconds until the next one."""
         options = attempt.handler.options
+        if (deadline := attempt.deadline) and time.monotonic() >= deadline.at:
+            self._give_up(attempt, MaxExecutionExceeded(str(deadline.error)), deadline.error)
         if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
             return remaining
         if attempt.connecting:
@@ -277,12 +279,15 @@ class Watchdog(Service):
             return self.period
         limit = format_duration(options.max_execution_timeout)
         cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
+        self._give_up(attempt, cause, cause)
+        return self.period
+
+    def _give_up(self, attempt: Attempt, cause: MaxExecutionExceeded, error: BaseException) -> None:
         gave_up = attempt.give_up(cause)
         self._autostop.kill(attempt)
         if gave_up:
             attempt.disconnect()  # the retry may need the locks of this attempt's transaction
-            self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
-        return self.period
+            self._tracker.fail(attempt, error, self._autostop.time_to_kill())
 
     def _check_transaction(self, attempt: Attempt, now: float) -> None:
         """End a transaction that can no longer commit, because the application may be waiting for its locks."""

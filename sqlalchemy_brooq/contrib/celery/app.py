@@ -1,0 +1,135 @@
+"""The `Celery` class, which connects the other modules and registers the handlers."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from typing import Any
+
+import celery
+from celery import signals
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq.contrib.celery.beat import ENTRY, Beat
+from sqlalchemy_brooq.contrib.celery.limits import rate_limit
+from sqlalchemy_brooq.contrib.celery.revoking import Control
+from sqlalchemy_brooq.contrib.celery.routing import Routing, pool_name, queue_topic, task_topic
+from sqlalchemy_brooq.contrib.celery.running import handle_message
+from sqlalchemy_brooq.contrib.celery.sending import DURATIONS, AnySession, Sender
+
+
+class Celery(celery.Celery):
+    """A Celery application whose tasks are jobs. It is provisional, and may change in a minor release.
+
+    ``delay``, ``apply_async``, ``send_task`` and canvas commit their jobs at once, on connections from a copy of the
+    engine's pool. They raise `ConfigError` for an option that cannot work, and kombu's ``OperationalError`` if the
+    database is unavailable.
+
+    Args:
+        args: The positional arguments of ``celery.Celery``.
+        queue: The queue for the jobs. It needs a sync ``Engine``, which may be bound later, and may have native tasks.
+        queues: The names of the Celery queues whose calls become jobs; by default, ``task_default_queue``. Each is a
+            worker pool. Calls for other queues go to ``broker_url``.
+        priorities: Maps each of Celery's priorities that is in use to one of ours, from -2 to 2.
+        options: The keyword arguments of ``celery.Celery``.
+
+    Raises:
+        ConfigError: *queue* has an ``AsyncEngine``, or *queues* or *priorities* is invalid.
+        TypeError: *queue* is not a `Queue`.
+    """
+
+    amqp_cls = internals.AMQP
+    control_cls = Control
+
+    def __init__(
+        self,
+        *args: Any,
+        queue: brooq.Queue,
+        queues: Iterable[str] | None = None,
+        priorities: Mapping[int, int] | None = None,
+        **options: Any,
+    ) -> None:
+        if not isinstance(queue, brooq.Queue):
+            raise TypeError(f"queue must be a Queue, got {type(queue).__name__}; Celery's queues go into queues=")
+        self._queue = queue
+        self._routing = Routing(self, queues, priorities)
+        self._sender = Sender(queue, self._routing)
+        self._beat = Beat(self, self._routing, self._sender)
+        self._registered: dict[str, tuple[str, str | None]] = {}  # the queue and the rate limit of each topic
+        self._scheduled: set[str] = set()
+        self._sender.check_engine()
+        super().__init__(*args, **options)
+
+    def in_transaction(self, session: AnySession) -> AbstractContextManager[None]:
+        """Return a context manager in which calls of tasks add their jobs to *session*. It does not commit.
+
+        It applies to the current thread or asyncio task, but not to a task's ``retry``. A call for a queue on the
+        broker raises `ConfigError`. If the session is closed without a commit or a rollback, a warning names the tasks.
+
+        Args:
+            session: A ``Session``, ``scoped_session`` or ``AsyncSession``.
+
+        Raises:
+            TypeError: *session* is something else.
+        """
+        return self._sender.in_transaction(session)
+
+    def register_tasks(self) -> brooq.Queue:
+        """Register the tasks and the entries of ``beat_schedule`` with the queue, and return it.
+
+        Only workers and tests need this. It first imports the modules in ``include``, ``imports`` and
+        ``autodiscover_tasks``. Another call registers what has been added since.
+
+        Raises:
+            ConfigError: A setting, a task or a beat entry cannot work.
+            RegistrationError: A native task has the topic of a Celery task, or the queue was started.
+        """
+        internals.import_tasks(self)
+        self._sender.check_engine()
+        self._routing.check_settings()
+        schedules = self._beat.schedules()
+        if not self._registered:
+            self._queue.lifespan(self._run_process)
+        for queue in self._routing.queues:
+            self._register(queue_topic(queue), queue)
+        for name, task in self.tasks.items():
+            queue = self._routing.usual_queue(name)
+            if queue in self._routing.queues:  # raise now what each call would raise
+                self._routing.check_job(name, {"serializer": task.serializer, "priority": task.priority})
+            self._register(task_topic(name), self._routing.serving_queue(queue), rate_limit(task))
+        for schedule in schedules:
+            if schedule.name not in self._scheduled:
+                self._queue.schedule(schedule)
+                self._scheduled.add(schedule.name)
+        return self._queue
+
+    def send_task(self, name: str, *args: Any, **options: Any) -> Any:
+        """Call the task *name*, like ``celery.Celery.send_task``. All other ways to call a task use this one."""
+        self._routing.check_settings()
+        options[DURATIONS] = {option: options.get(option) for option in ("countdown", "expires")}
+        return super().send_task(name, *args, **options)
+
+    def _register(self, topic: str, queue: str, rate: str | None = None) -> None:
+        if topic not in self._registered:
+            self._queue.register(topic, self._handle, pool=pool_name(queue), attempt_timeout="never", rate_limit=rate)
+            self._registered[topic] = queue, rate
+        elif self._registered[topic] != (queue, rate):
+            problem = f"name: two tasks or queues have the topic {topic!r}, but differ in their queue or rate_limit"
+            raise brooq.ConfigError([f"{problem}; rename one"])
+
+    def _handle(self, claim: brooq.Claim) -> None:
+        self.set_current()  # it is local to the thread
+        if ENTRY in claim.payload:
+            self._beat.handle_tick(claim)
+        else:
+            handle_message(self, self._sender, claim)
+
+    def _run_process(self) -> Iterator[None]:
+        self.set_default()  # for the threads that tasks start
+        signals.worker_process_init.send(sender=None)
+        try:
+            yield
+        finally:
+            signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)

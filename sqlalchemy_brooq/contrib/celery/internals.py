@@ -1,0 +1,196 @@
+"""Everything that this package uses of Celery beyond its public API. ``docs/reference/compatibility.md`` lists it."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from billiard.einfo import ExceptionInfo
+from celery import signals, states
+from celery.app import amqp, trace
+from celery.app.task import Context
+from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
+from celery.beat import BeatLazyFunc
+from celery.exceptions import Reject, TimeLimitExceeded
+from celery.utils.time import rate
+
+Request = dict[str, Any]
+"""The attributes of ``task.request``."""
+
+
+class AMQP(amqp.AMQP):
+    """Passes each routed task message to the application's `Sender`."""
+
+    @cached_property
+    def send_task_message(self) -> Callable[..., None]:
+        """The function that ``send_task`` calls last."""
+        send = self._create_task_sender()
+
+        def send_task_message(producer: Any, name: str, message: Any, **options: Any) -> None:
+            self.app._sender.send(Outgoing(send, producer, name, message, options))  # noqa: SLF001
+
+        return send_task_message
+
+
+@dataclass(frozen=True, slots=True)
+class Outgoing:
+    """A message that Celery has built and routed. Both ways to send it also send the publish signals."""
+
+    _send: Callable[..., Any]
+    _producer: Any
+    name: str
+    _message: Any
+    options: dict[str, Any]
+
+    @property
+    def headers(self) -> dict[str, Any]:
+        """The headers of Celery's message protocol, version 2."""
+        return dict(self._message.headers)
+
+    def to_broker(self) -> None:
+        """Publish the message as usual."""
+        self._send(self._producer, self.name, self._message, **self.options)
+
+    def to_function(self, publish: Callable[..., None]) -> None:
+        """Call *publish* with the arguments of kombu's ``Producer.publish``. There is no ``task-sent`` event."""
+        message = self._message._replace(sent_event=None)
+        self._send(_Producer(self._producer, publish), self.name, message, **self.options)
+
+
+class _Producer:
+    def __init__(self, producer: Any, publish: Callable[..., None]) -> None:
+        self.publish = publish
+        self.connection = producer.connection
+
+    def revive(self, _connection: Any) -> None:
+        """Do nothing before Celery repeats a failed `publish`: the pool reconnects by itself."""
+
+
+class Trace(NamedTuple):
+    """How a call of a task has ended."""
+
+    state: str
+    """One of ``celery.states``."""
+    error: Any = None
+    is_reported: bool = True
+    """Whether Celery has told the result backend."""
+
+
+def run_task(task: Any, request: Request) -> Trace:
+    """Call *task* as Celery's worker does: with its hooks, signals, callbacks and result backend."""
+    trace._install_stack_protection()  # noqa: SLF001 - a task class with __call__ would otherwise lose its request
+    arguments = request["id"], request["args"], request["kwargs"], request
+    try:
+        # Looked up in the module each time, because Sentry patches it.
+        result = trace.trace_task(task, *arguments, app=task.app, hostname=request["hostname"])
+    except Reject as error:  # from a hook
+        return Trace(states.REJECTED, error, is_reported=False)
+    if result.info is None:
+        return Trace(states.SUCCESS)
+    has_tracer_failed = result.runtime == 0.0  # as when the result backend is down
+    is_reported = result.info.state != states.REJECTED and not has_tracer_failed
+    return Trace(result.info.state, result.info.retval, is_reported)
+
+
+def report_received(task: Any, request: Request) -> None:
+    """Send the signal ``task_received``. In place of the worker's ``Request``, it has ``task.request``."""
+    if signals.task_received.receivers:
+        context = Context(request)
+        context.update(name=task.name, task_name=task.name, task_id=request["id"])
+        signals.task_received.send(sender=task.app, request=context)
+
+
+def report_failure(task: Any, request: Request, error: Exception) -> None:
+    """Do what Celery's worker does for a failure outside the task: store it, call the errbacks, and send the signal."""
+    context = Context(request, called_directly=False)
+    task.backend.mark_as_failure(context.id, error, request=context, store_result=_stores_errors(task, request))
+    try:
+        raise error  # noqa: TRY301 - ExceptionInfo needs a traceback
+    except Exception:  # noqa: BLE001
+        info = ExceptionInfo()
+    task.request_stack.push(context)
+    try:
+        details = {"args": context.args, "kwargs": context.kwargs, "traceback": error.__traceback__, "einfo": info}
+        signals.task_failure.send(sender=task, task_id=context.id, exception=error, **details)
+        if isinstance(error, TimeLimitExceeded):
+            task.on_failure(error, context.id, context.args, context.kwargs, info)
+    finally:
+        task.request_stack.pop()
+
+
+def report_revoked(task: Any, request: Request, *, expired: bool) -> None:
+    """Do what Celery's worker does when it discards a task: store that, tell its chord, and send the signal."""
+    context, reason = Context(request), "expired" if expired else "revoked"
+    task.backend.mark_as_revoked(context.id, reason, request=context, store_result=_stores_errors(task, request))
+    signals.task_revoked.send(sender=task, request=context, terminated=False, signum=None, expired=expired)
+
+
+def store_revoked(backend: Any, task_id: str) -> None:
+    """Store the state ``REVOKED`` for a task whose request is unknown."""
+    backend.mark_as_revoked(task_id, "revoked")
+
+
+def store_failure(backend: Any, request: Request, error: Exception) -> None:
+    """Store *error* for a task that this worker does not know, unless it was revoked."""
+    if stored_state(backend, request["id"]) != states.REVOKED:
+        backend.mark_as_failure(request["id"], error, request=Context(request))
+
+
+def stored_state(backend: Any, task_id: str) -> str | None:
+    """Return a task's state in *backend*, or ``None`` if the application has no result backend."""
+    return None if isinstance(backend, DisabledBackend) else backend.get_task_meta(task_id, cache=False)["status"]
+
+
+def needs_cleanup(app: Any) -> bool:
+    """Return whether beat would schedule ``celery.backend_cleanup``."""
+    backend = app.backend
+    return bool(app.conf.result_expires) and not (isinstance(backend, DisabledBackend) or backend.supports_autoexpire)
+
+
+def has_rpc_backend(app: Any) -> bool:
+    """Return whether results would be sent through the broker."""
+    return isinstance(app.backend, RPCBackend)
+
+
+def find_task(app: Any, name: str) -> Any:
+    """Return the task *name*, or ``None``. Unlike ``app.tasks``, this does not finalize the application."""
+    return app._tasks.get(name)  # noqa: SLF001
+
+
+def route(app: Any, name: str, options: Mapping[str, Any], args: Any = (), kwargs: Any = None) -> dict[str, Any]:
+    """Return the options of a call of the task *name*, with those of the task and its route."""
+    task = find_task(app, name)
+    defaults = task._get_exec_options() if task else {}  # noqa: SLF001
+    return dict(app.amqp.router.route({**defaults, **options}, name, args, kwargs, task))
+
+
+def import_tasks(app: Any) -> None:
+    """Import the modules of ``imports``, ``include`` and ``autodiscover_tasks``, as a starting worker does."""
+    app.loader.import_default_modules()
+    app.finalize()
+
+
+def tasks_per_second(rate_limit: str | float | None) -> float:
+    """Parse Celery's ``rate_limit``. Zero means no limit."""
+    return float(rate(rate_limit))
+
+
+def evaluate_beat_argument(value: Any) -> Any:
+    """Return an argument of a beat entry, which may be computed at each tick."""
+    return value() if isinstance(value, BeatLazyFunc) else value
+
+
+def hostname() -> str:
+    """Return the name that Celery's worker has by default."""
+    return f"celery@{socket.gethostname()}"
+
+
+def _stores_errors(task: Any, request: Request) -> bool:
+    is_ignored = request.get("ignore_result")
+    if is_ignored is None:
+        is_ignored = task.ignore_result
+    return not is_ignored or bool(task.store_errors_even_if_ignored)

@@ -1,0 +1,189 @@
+"""Turns the messages that Celery would publish into jobs, and decides in which transaction they are written."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+import kombu.exceptions
+from sqlalchemy import Engine
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, scoped_session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq.contrib.celery.messages import Message
+from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_topic
+from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.producer.api import enqueue_and_commit
+from sqlalchemy_brooq.producer.orm.session import get_state
+from sqlalchemy_brooq.queue import queue_state
+
+AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session[Any]
+
+DURATIONS: Final = "brooq_durations"
+"""The option in which ``send_task`` passes on ``countdown`` and ``expires``, which Celery turns into timestamps."""
+_BROKER_OPTIONS: Final = frozenset(
+    {"exchange", "routing_key", "declare", "serializer", "compression"}
+    | {"retry", "retry_policy", "timeout", "confirm_timeout"}
+)
+"""The arguments of kombu's ``publish`` that are not properties of the message."""
+
+
+class Call(NamedTuple):
+    """A message, with the values for its job. A duration counts on the database's clock, and in `advance`."""
+
+    message: Message
+    topic: str
+    priority: int
+    start: datetime | timedelta | None
+    expires: datetime | timedelta | None
+
+    def to_job(self) -> brooq.Job:
+        """Return a new job. If it ends outside the task, its ``on_failure`` job tells Celery."""
+        start: dict[str, Any] = {"delay" if isinstance(self.start, timedelta) else "available_at": self.start}
+        payload, hook = self.message.to_payload(), queue_topic(self.message.queue)
+        return brooq.Job(self.topic, payload, priority=self.priority, expires=self.expires, on_failure=hook, **start)
+
+
+class RunningTask(Protocol):
+    """The task that runs in the current context."""
+
+    def is_retry(self, headers: dict[str, Any]) -> bool:
+        """Return whether a message with *headers* is a retry of this task."""
+
+    def retry(self, call: Call | None) -> None:
+        """Arrange for the retry. *call* is ``None`` if it has gone to the broker."""
+
+
+@dataclass(slots=True)
+class Destination:
+    """Where the calls in a block go. Without any value, each is committed at once."""
+
+    session: Session | None = None
+    chain: Callable[[brooq.Job], None] | None = None
+    task: RunningTask | None = None
+
+
+class Sender:
+    """Sends the messages of one application."""
+
+    def __init__(self, queue: brooq.Queue, routing: Routing) -> None:
+        self._queue = queue
+        self._routing = routing
+        self._destination: ContextVar[Destination | None] = ContextVar("brooq_celery_destination", default=None)
+
+    def engine(self) -> Engine:
+        """Return an engine with a pool of its own. The caller may hold the last connection of the application's."""
+        self.check_engine()
+        return queue_state(self._queue).database.engine_with_second_pool()
+
+    def check_engine(self) -> None:
+        """Raise `ConfigError` if the queue has an ``AsyncEngine``."""
+        if self._queue.is_bound and not isinstance(queue_state(self._queue).database.engine, Engine):
+            raise brooq.ConfigError(["queue: Celery's calls are sync, so it needs an Engine, got an AsyncEngine"])
+
+    @contextmanager
+    def sending_to(self, destination: Destination) -> Iterator[None]:
+        """Send the calls in the block to *destination*."""
+        token = self._destination.set(destination)
+        try:
+            yield
+        finally:
+            self._destination.reset(token)
+            # An asyncio task that was started in the block keeps the object.
+            destination.session = destination.chain = destination.task = None
+
+    @contextmanager
+    def in_transaction(self, session: AnySession) -> Iterator[None]:
+        """Implement `Celery.in_transaction`."""
+        outer = self._destination.get() or Destination()
+        with self.sending_to(Destination(session=_sync_session(session), task=outer.task)):
+            yield
+
+    def send(self, outgoing: internals.Outgoing) -> None:
+        """Send a message as a job or to the broker, or raise `ConfigError`."""
+        name, headers, queue = outgoing.name, outgoing.headers, queue_of(outgoing.options)
+        durations = outgoing.options.pop(DURATIONS, {})
+        destination = self._destination.get() or Destination()
+        # A retry never joins the session, which the exception of retry() would roll back.
+        retried = destination.task if destination.task and destination.task.is_retry(headers) else None
+        if queue in self._routing.queues and self._routing.is_default_of_broker(outgoing.options.get("priority")):
+            outgoing.options["priority"] = None
+        hard, soft = headers["timelimit"]
+        if self._routing.becomes_job(name, {**outgoing.options, "time_limit": hard, "soft_time_limit": soft}):
+            deliver = retried.retry if retried else partial(self._write, destination)
+            outgoing.to_function(partial(self._publish, deliver, str(queue), durations))
+        elif retried:
+            outgoing.to_broker()
+            retried.retry(None)
+        elif destination.session:
+            problem = f"queue: {queue!r} of {name} is on the broker, which cannot join in_transaction()"
+            raise brooq.ConfigError([f"{problem}; call it after the commit, or add it to Celery(..., queues=...)"])
+        else:
+            outgoing.to_broker()
+
+    def _publish(
+        self,
+        deliver: Callable[[Call], None],
+        queue: str,
+        durations: dict[str, Any],
+        body: Any,
+        /,
+        *,
+        headers: dict[str, Any],
+        **options: Any,
+    ) -> None:
+        properties = {name: value for name, value in options.items() if name not in _BROKER_OPTIONS}
+        message = Message.encode(queue, body, headers, properties)
+        topic = self._routing.topic(message.task, queue)
+        priority = self._routing.priority(message.task, properties.get("priority"))
+        start = _parse_time(durations.get("countdown"), headers["eta"])
+        expires = _parse_time(durations.get("expires"), headers["expires"])
+        deliver(Call(message, topic, priority, start, expires))
+
+    def _write(self, destination: Destination, call: Call) -> None:
+        job = call.to_job()
+        if destination.session:
+            destination.session.add(job)
+            get_state(destination.session).uncommitted.task_names.setdefault(job.topic, set()).add(call.message.task)
+        elif destination.chain:
+            destination.chain(job)
+        else:
+            self._commit(job)
+
+    def _commit(self, job: brooq.Job) -> None:
+        try:
+            with check_out(self.engine()) as connection:
+                enqueue_and_commit(connection, job)
+        except OperationalError as error:
+            # Callers catch this class for an outage of the broker. The text of the cause would quote the arguments.
+            raise kombu.exceptions.OperationalError(format_error(error)) from None
+
+
+def _sync_session(session: AnySession) -> Session:
+    if isinstance(session, scoped_session | async_scoped_session):
+        session = session()
+    if isinstance(session, AsyncSession):
+        return session.sync_session
+    if not isinstance(session, Session):
+        kind = type(session).__name__
+        raise TypeError(f"in_transaction() takes a Session, scoped_session or AsyncSession, not {kind}")
+    return session
+
+
+def _parse_time(seconds: object, timestamp: str | None) -> datetime | timedelta | None:
+    """Return the duration that the caller gave, or else Celery's *timestamp*, which is in UTC unless it has a zone."""
+    if not timestamp:
+        return None
+    if seconds and isinstance(seconds, int | float):
+        return timedelta(seconds=max(seconds, 0))
+    parsed = datetime.fromisoformat(timestamp)
+    return parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC)

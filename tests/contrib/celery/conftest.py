@@ -1,0 +1,73 @@
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from sqlalchemy import Engine, select
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.celery import Celery
+from sqlalchemy_brooq.testing import drain, rolled_back
+from tests.support.queues import MakeQueue
+
+MakeApp = Callable[..., Any]
+
+
+@pytest.fixture
+def make_app(engine: Engine, make_queue: MakeQueue) -> MakeApp:
+    """A factory of applications with a result backend in memory, and the queues ``celery`` and ``mail``."""
+
+    def make(queue: brooq.Queue | None = None, queues: Any = ("celery", "mail"), **settings: Any) -> Any:
+        app = Celery("shop", queue=queue or make_queue(engine), queues=queues, priorities={0: 0, 9: 2})
+        app.conf.update({"result_backend": "cache+memory://", **settings})
+        app.task = partial(app.task, shared=False)  # or all later applications would have the task too
+        return app
+
+    return make
+
+
+@pytest.fixture
+def app(make_app: MakeApp) -> Any:
+    return make_app()
+
+
+@pytest.fixture
+def db(app: Any) -> Iterator[Session]:
+    """The session of a test that is rolled back."""
+    with rolled_back(app._queue) as session:
+        yield session
+
+
+@pytest.fixture
+def run(app: Any, db: Session) -> Callable[[], list[str]]:
+    """Runs the ready jobs, and returns their outcomes."""
+    return lambda: [record.outcome for record in drain(db, app.register_tasks())]
+
+
+@pytest.fixture
+def connect() -> Iterator[Callable[[Any], list[dict[str, Any]]]]:
+    """Connects to a signal for the test, and returns the list of its calls."""
+    receivers = []
+
+    def connect_to(signal: Any) -> list[dict[str, Any]]:
+        calls: list[dict[str, Any]] = []
+        receivers.append((signal, uid := uuid4().hex))
+        signal.connect(lambda **arguments: calls.append(arguments), weak=False, dispatch_uid=uid)
+        return calls
+
+    yield connect_to
+    for signal, uid in receivers:
+        signal.disconnect(dispatch_uid=uid)
+
+
+def committed_jobs(engine: Engine) -> list[brooq.Job]:
+    with Session(engine) as session:
+        return list(session.scalars(select(brooq.Job).order_by(brooq.Job.id)))
+
+
+def states(engine: Engine) -> list[str]:
+    return [job.state for job in committed_jobs(engine)]

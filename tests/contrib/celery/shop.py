@@ -1,0 +1,51 @@
+"""An application for tests with real processes. Each task appends a line to the file ``calls``."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+from typing import Any
+
+from sqlalchemy import create_engine
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.celery import Celery
+
+queue = brooq.Queue(create_engine(os.environ["DATABASE_URL"]))
+redis = os.environ.get("REDIS_URL")
+app = Celery("shop", queue=queue, queues=["celery", "mail"], broker=redis, backend=redis)
+
+
+def note(line: str) -> None:
+    with Path("calls").open("a") as file:
+        file.write(f"{line}\n")
+
+
+def block_once(name: str) -> None:
+    is_first = not Path(name).exists()
+    Path(name).touch()
+    note(name)
+    if is_first:
+        time.sleep(600)
+
+
+app.task(block_once, name="early")
+app.task(block_once, name="late", acks_late=True)
+app.task(block_once, name="limited", time_limit=0.2)
+app.task(note, name="note")
+
+
+@app.task(name="hop", bind=True)
+def hop(self: Any, path: list[str]) -> list[str]:
+    return [*path, f"{self.request.delivery_info['routing_key']} in {os.environ['WORKER']}"]
+
+
+@app.task(name="move", bind=True)
+def move(self: Any, path: list[str], queue: str) -> Any:
+    if not self.request.retries:
+        raise self.retry(queue=queue, countdown=0)
+    return [*path, f"retry in {os.environ['WORKER']}"]
+
+
+worker_queue = app.register_tasks()

@@ -1,0 +1,274 @@
+"""Celery tasks in `drain`: their arguments, hooks, retries, outcomes and results."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import uuid4
+
+import celery
+import pytest
+from celery import signals
+from celery.exceptions import ChordError, Ignore, MaxRetriesExceededError, NotRegistered, Reject, WorkerLostError
+from flask import Flask, current_app
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import Engine
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.flask import init_app
+from sqlalchemy_brooq.testing import advance, drain, enqueued, interrupt, rolled_back
+from tests.contrib.celery.conftest import MakeApp, committed_jobs
+from tests.support.commands import render_url
+from tests.support.web import ApiClient
+
+Run = Callable[[], list[str]]
+
+
+def add(x: int, y: int) -> int:
+    return x + y
+
+
+def test_arguments_keep_their_types_and_order(app: Any, run: Run) -> None:
+    received = []
+    values = {"zz": Decimal("1.10"), "a": uuid4(), "when": datetime.now(UTC), "big": 1e22, "nul": "\0", "b": b"\xff"}
+
+    @app.task
+    def task(*args: Any, **kwargs: Any) -> None:
+        received.append((args, kwargs))
+
+    task.delay(values, (1, 2), **values)
+
+    assert run() == ["done"]
+    assert repr(received) == repr([((values, [1, 2]), values)])
+
+
+def test_task_class_hooks_and_signals(app: Any, db: Session, connect: Any) -> None:
+    calls = []
+    names = ["before_task_publish", "after_task_publish", "task_received", "task_prerun", "task_postrun"]
+    names += ["task_success", "worker_process_init", "worker_process_shutdown"]
+    sent = [connect(getattr(signals, name)) for name in names]
+
+    class Base(celery.Task):
+        def __call__(self, *args: Any) -> Any:
+            calls.append("call")
+            return super().__call__(*args)
+
+        def on_success(self, result: Any, *_: Any) -> None:
+            calls.append(result)
+
+    @app.task(base=Base, bind=True)
+    def describe(self: Any) -> Any:
+        request = self.request
+        return [request.id, request.delivery_info["routing_key"], request.get("tenant"), request.called_directly]
+
+    describe.apply_async(task_id="order-7", queue="mail", headers={"tenant": "ada"})
+    drain(db, app.register_tasks(), lifespan=True)
+
+    assert calls == ["call", ["order-7", "mail", "ada", False]]
+    assert [len(each) for each in sent] == [1] * len(names)
+
+
+def test_outcomes(app: Any, db: Session, run: Run, connect: Any) -> None:
+    failures = connect(signals.task_failure)
+    errors = [Ignore(), ValueError("boom"), Reject("no"), brooq.Snooze("1s"), SystemExit(3)]
+
+    @app.task
+    def fail(index: int) -> None:
+        raise errors[index]
+
+    results = [fail.delay(index) for index in range(len(errors))]
+
+    assert run() == ["done", "dead", "dead", "dead", "dead"]
+    assert enqueued(db)[1].last_error == "ValueError: boom"
+    assert [result.state for result in results] == ["PENDING", *["FAILURE"] * 4]
+    assert isinstance(results[-1].result, WorkerLostError)
+    assert len(failures) == 4
+
+
+def test_only_celery_decides_on_retries(app: Any, db: Session, run: Run) -> None:
+    seen = []
+
+    @app.task(bind=True, max_retries=5)
+    def flaky(self: Any, secret: str) -> None:
+        seen.append((self.request.retries, self.request.get("round")))
+        with app.in_transaction(db):
+            raise self.retry(countdown=3600, headers={"round": len(seen)})
+
+    result = flaky.delay("hunter2")
+    for _ in range(5):
+        assert (run(), result.state) == (["failed"], "RETRY")
+        advance(db, "59m")
+        assert run() == []
+        advance(db, "1m")
+
+    assert run() == ["dead"]
+    assert seen == [(0, None), *((number, number) for number in range(1, 6))]
+    assert isinstance(result.result, MaxRetriesExceededError)
+    (job,) = enqueued(db)
+    assert "hunter2" not in f"{job.last_error} {job.errors}"
+
+    brooq.replay(db, job.id)
+    assert (run(), seen[-1]) == (["failed"], (0, None))
+
+
+@pytest.mark.parametrize("change", [{"args": [2]}, {"queue": "mail"}, {"priority": 9}], ids=str)
+def test_changed_retry_is_a_new_job(app: Any, db: Session, run: Run, change: dict[str, Any]) -> None:
+    @app.task(bind=True, name="a")
+    def task(self: Any, number: int) -> Any:
+        if self.request.retries < 2:
+            raise self.retry(countdown=0, exc=OSError("down"), **change)
+        return number
+
+    result = task.delay(1)
+    outcomes = run()
+    advance(db, "0s")
+
+    assert outcomes + run() == ["done", "failed", "done"]
+    assert result.result == change.get("args", [1])[0]
+    _, retry = enqueued(db)
+    assert retry.topic == ("celery.queue.mail" if "queue" in change else "a")
+    assert (retry.priority, retry.last_error) == (2 if "priority" in change else 0, "OSError: down")
+
+
+def test_retry_can_change_the_expiry(app: Any, db: Session, run: Run) -> None:
+    @app.task(bind=True, name="a")
+    def task(self: Any) -> None:
+        raise self.retry(countdown=60, expires=30)
+
+    result = task.delay()
+    run()
+    advance(db, "1m")
+    run()
+
+    assert (enqueued(db, "a")[0].state, result.state) == ("canceled", "REVOKED")
+
+
+def test_countdown_expiry_revoke_and_cancel(app: Any, db: Session, run: Run, connect: Any) -> None:
+    revocations = connect(signals.task_revoked)
+    task = app.task(add, name="add")
+    kept, revoked, canceled = (task.apply_async((1, 2), countdown=60) for _ in range(3))
+    expired = task.apply_async((1, 2), countdown=60, expires=30)
+
+    revoked.revoke()
+    assert revoked.state == "REVOKED"
+    brooq.cancel(db, enqueued(db)[2].id)
+    run()
+    assert kept.state == "PENDING"
+    advance(db, "60s")
+    run()
+    kept.revoke()
+
+    assert [job.state for job in enqueued(db, "add")] == ["done", "canceled", "canceled", "canceled"]
+    assert [kept.state, canceled.state, expired.state] == ["SUCCESS", "REVOKED", "REVOKED"]
+    assert {call["request"].id: call["expired"] for call in revocations} == {
+        revoked.id: False,
+        canceled.id: False,
+        expired.id: True,
+    }
+
+
+def test_revoked_member_of_a_chain_runs_only_as_a_replay(app: Any, db: Session, run: Run) -> None:
+    task = app.task(add, name="add")
+    last = (task.s(1, 2) | task.s(3)).delay()
+
+    last.revoke()
+
+    assert run() == ["done", "canceled"]
+    brooq.replay(db, enqueued(db)[1].id)
+    assert run() == ["done"]
+
+
+def test_canvas(app: Any, db: Session, run: Run) -> None:
+    @app.task
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    task = app.task(add, name="add")
+    summed = (celery.group(task.s(1, 2), task.s(3, 4)) | total.s() | task.s(10)).delay()
+    broken = celery.chord([task.s(1, 2), task.s(3, 4).set(countdown=60, expires=1)])(total.s())
+
+    for _ in range(3):
+        run()
+        advance(db, "2s")
+
+    assert summed.result == 20
+    assert isinstance(broken.result, ChordError)
+
+
+def test_chord_with_results_in_postgresql(make_app: MakeApp, engine: Engine, session: Session) -> None:
+    app = make_app(result_backend=f"db+{render_url(engine.url)}")
+    task = app.task(add, name="add")
+    result = celery.chord([task.s(1, 2), task.s(3, 4)])(task.s([10]))
+
+    drain(session, app.register_tasks())
+    advance(session, "1m")
+    drain(session, app.register_tasks())
+
+    assert result.get(timeout=1) == [3, 7, 10]
+
+
+def test_unknown_task_in_the_topic_of_a_queue_is_dead(app: Any, run: Run) -> None:
+    result = app.send_task("unknown", queue="mail")
+
+    assert run() == ["dead", "done"]
+    assert isinstance(result.result, NotRegistered)
+
+
+def test_task_that_has_not_started_at_a_shutdown_runs(app: Any, run: Run) -> None:
+    result = app.task(add).delay(1, 2)
+
+    with interrupt(brooq.Shutdown):
+        assert run() == ["requeued", "done"]
+    assert result.result == 3
+
+
+def test_rate_limit_covers_the_calls_in_all_queues(app: Any, db: Session, run: Run, make_app: MakeApp) -> None:
+    task = app.task(add, name="add", rate_limit="0.5/m")
+
+    task.apply_async((1, 2), queue="mail")
+    make_app().send_task("add", (1, 2), queue="mail")  # does not know the limit
+
+    assert run() == ["done"] * 3
+    assert len(enqueued(db, "add")) == 2
+    assert app._queue._state.registry.handlers["add"].options.rate_limit == "1/120s"
+
+
+def test_dashboard_names_the_task_and_masks_its_arguments(app: Any, engine: Engine, session: Session) -> None:
+    @app.task(bind=True, name="Shop:Login")
+    def login(self: Any, name: str, password: str) -> None:
+        raise self.retry(countdown=60)
+
+    login.apply_async(["hunter1"], {"password": "hunter2"}, queue="mail")
+    drain(session, app.register_tasks())
+    session.commit()
+
+    (job,) = committed_jobs(engine)
+    assert job.available_at > job.created_at + timedelta(seconds=59)
+    for client in ApiClient(engine), ApiClient(engine, masks=["password"]):
+        for shown in client.get_page(f"/jobs/{job.id}"), str(client.get(f"jobs/{job.id}")):
+            assert "Shop:Login" in shown
+            assert "hunter" not in shown
+
+
+def test_flask_integration_gives_tasks_an_application_context(make_app: MakeApp, engine: Engine) -> None:
+    app = make_app(queue := brooq.Queue())
+
+    @app.task
+    def task() -> str:
+        return current_app.name
+
+    web = Flask("shop")
+    web.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    database = SQLAlchemy(web)
+    init_app(queue, web, database)
+
+    with rolled_back(app.register_tasks()) as session:
+        result = task.delay()
+        drain(session, queue)
+    with web.app_context():
+        database.engine.dispose()
+
+    assert result.result == "shop"

@@ -1,0 +1,200 @@
+"""Celery tasks in real workers: time limits, crashes, deployments, and a broker beside them."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import celery
+import pytest
+from celery import signals
+from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from sqlalchemy import Engine, func, update
+from sqlalchemy.orm import Session
+
+import sqlalchemy_brooq as brooq
+from tests.contrib.celery.conftest import MakeApp, committed_jobs, states
+from tests.support.commands import RunningWorker, free_port, render_url
+from tests.support.processes import ROOT
+from tests.support.queues import MakeQueue, all_settled
+from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+SHOP = "tests.contrib.celery.shop"
+
+
+def spin() -> None:
+    deadline = time.monotonic() + WAIT_TIMEOUT
+    while time.monotonic() < deadline:
+        time.sleep(0.01)
+
+
+def expire_leases(engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.execute(update(brooq.Job).where(brooq.Job.state == "processing").values(locked_until=func.now()))
+
+
+def calls(directory: Path) -> list[str]:
+    return sorted((directory / "calls").read_text().split()) if (directory / "calls").exists() else []
+
+
+@pytest.fixture
+def start(engine: Engine, tmp_path: Path) -> Iterator[Callable[..., RunningWorker]]:
+    with ExitStack() as stack:
+
+        def start_worker(*arguments: str, **options: Any) -> RunningWorker:
+            options |= {"DATABASE_URL": render_url(engine.url), "PYTHONPATH": ":".join([str(ROOT), *sys.path])}
+            if "command" not in options:
+                arguments = (f"{SHOP}:worker_queue", *arguments)
+            return stack.enter_context(RunningWorker(*arguments, cwd=tmp_path, **options))
+
+        yield start_worker
+
+
+def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, connect: Any) -> None:
+    app = make_app(make_queue(engine, attempt_timeout="10ms", max_execution_timeout="10ms"))
+    failures, release = connect(signals.task_failure), threading.Event()
+
+    @app.task(soft_time_limit=0.1, time_limit=60)
+    def cleans_up() -> str:
+        try:
+            spin()
+        except SoftTimeLimitExceeded:
+            time.sleep(0.1)
+        return "cleaned up"
+
+    @app.task(time_limit=0.1)
+    def block() -> None:
+        release.wait(WAIT_TIMEOUT)
+
+    soft = cleans_up.apply_async(queue="mail")
+    hard = app.task(spin, time_limit=0.1, acks_late=True).apply_async(queue="mail")
+    blocked = block.delay()
+    with app.register_tasks():
+        eventually(lambda: soft.ready() and hard.ready() and blocked.ready())
+        release.set()
+
+    assert soft.result == "cleaned up"
+    assert [type(app.AsyncResult(each.id).result) for each in (hard, blocked)] == [TimeLimitExceeded] * 2
+    assert states(engine)[:3] == ["done", "dead", "dead"]
+    assert all(str(job.last_error).startswith("TimeLimitExceeded") for job in committed_jobs(engine)[1:3])
+    assert len(failures) == 2
+
+
+def test_threads_keep_their_requests_apart(app: Any, engine: Engine) -> None:
+    barrier = threading.Barrier(4, timeout=WAIT_TIMEOUT)
+
+    @app.task(bind=True)
+    def identify(self: Any) -> Any:
+        barrier.wait()
+        return [self.request.id, celery.current_app.main]
+
+    results = [identify.delay() for _ in range(4)]
+    with app.register_tasks():
+        eventually(all_settled(engine))
+
+    assert [result.result for result in results] == [[result.id, "shop"] for result in results]
+
+
+@pytest.mark.parametrize("ending", ["revoke", "lease"])
+def test_task_that_has_lost_its_job_neither_repeats_nor_retries(app: Any, engine: Engine, ending: str) -> None:
+    claims, release = [], threading.Event()
+
+    @app.task(bind=True)
+    def task(self: Any) -> None:
+        claims.append(brooq.current_claim())
+        release.wait(WAIT_TIMEOUT)
+        raise self.retry(countdown=0)
+
+    result = task.delay()
+    with app.register_tasks() as queue:
+        eventually(lambda: claims)
+        result.revoke() if ending == "revoke" else expire_leases(engine)
+        eventually(result.ready)
+        queue._state.worker.check_leases()
+        eventually(lambda: claims[0].interrupted)
+        release.set()
+
+    stored = app.AsyncResult(result.id)
+    assert (len(claims), states(engine)[0]) == (1, "canceled" if ending == "revoke" else "dead")
+    assert stored.state == "REVOKED" if ending == "revoke" else isinstance(stored.result, WorkerLostError)
+
+
+def test_kill_repeats_only_tasks_with_acks_late(app: Any, engine: Engine, tmp_path: Path, start: Any) -> None:
+    for name, argument in [("early", "early"), ("late", "late"), ("note", "prefetched")]:
+        app.send_task(name, [argument], queue="mail")
+    app.send_task("note", ["other-pool"])
+    worker = start("--pool", "mail", "--workers", "2", QUEUE_PREFETCH="5")
+    eventually(lambda: calls(tmp_path) == ["early", "late"] and states(engine)[2] == "processing")
+
+    worker.end(signal.SIGKILL)
+    expire_leases(engine)
+    start("--pool", "mail")
+
+    eventually(lambda: states(engine) == ["dead", "done", "done", "pending"])
+    assert calls(tmp_path) == ["early", "late", "late", "prefetched"]
+    lost = committed_jobs(engine)[0]
+    assert str(lost.last_error).startswith("WorkerLostError")
+
+    with Session(engine) as session, session.begin():
+        brooq.replay(session, lost.id)
+    eventually(lambda: states(engine)[-1] == "done")
+    assert calls(tmp_path).count("early") == 2
+
+
+@pytest.mark.slow
+def test_task_abandoned_by_a_deployment_is_lost(app: Any, engine: Engine, tmp_path: Path, start: Any) -> None:
+    app.send_task("early", ["early"])
+    app.send_task("late", ["late"])
+    worker = start(QUEUE_SHUTDOWN_GRACE="0s")
+    eventually(lambda: calls(tmp_path) == ["early", "late"])
+
+    worker.end(timeout=WAIT_TIMEOUT)
+    start()
+
+    eventually(lambda: states(engine) == ["dead", "done"])
+    assert calls(tmp_path) == ["early", "late", "late"]
+
+
+@pytest.mark.slow
+def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, engine: Engine, start: Any) -> None:
+    app.send_task("limited", ["limited"])
+    app.send_task("note", ["next"], countdown=1)
+    worker = start("--processes", "1", "--workers", "1")
+
+    eventually(lambda: states(engine) == ["dead", "done", "done"])
+    worker.end(timeout=WAIT_TIMEOUT)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
+def test_one_queue_stays_on_redis(make_app: MakeApp, tmp_path: Path, start: Any, request: Any) -> None:
+    port = free_port()
+    url = f"redis://127.0.0.1:{port}"
+    redis = subprocess.Popen(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""], cwd=tmp_path)
+    request.addfinalizer(redis.wait)
+    request.addfinalizer(redis.kill)
+    start(REDIS_URL=url, WORKER="brooq").announcement()
+    command = (sys.executable, "-m", "celery", "-A", f"{SHOP}:app", "worker", "-Q", "old", "-c", "1")
+    old = start("--without-mingle", command=command, REDIS_URL=url, WORKER="celery", PYTHONWARNINGS="")
+    request.addfinalizer(lambda: (old.process.terminate(), old.process.wait()))
+    app = make_app(broker_url=url, result_backend=url)
+
+    result = celery.chain(
+        app.signature("hop", [[]], queue="old"),
+        app.signature("hop", queue="mail"),
+        app.signature("move", ["old"]),
+        app.signature("move", ["celery"], queue="old"),
+    ).delay()
+
+    path = result.get(WAIT_TIMEOUT)
+    result.forget()
+    assert path == ["old in celery", "mail in brooq", "retry in celery", "retry in brooq"]
+    assert app.control.ping(limit=1, timeout=WAIT_TIMEOUT)
