@@ -95,10 +95,10 @@ class Celery(celery.Celery):
         for queue in self._routing.queues:
             self._register(queue_topic(queue), queue)
         for name, task in self.tasks.items():
-            queue = self._routing.usual_queue(name)
-            if queue in self._routing.queues:  # raise now what each call would raise
+            usual = self._routing.usual_queue(name)
+            if usual in self._routing.queues:  # raise now what each call would raise
                 self._routing.check_job(name, {"serializer": task.serializer, "priority": task.priority})
-            self._register(task_topic(name), self._routing.serving_queue(queue), rate_limit(task))
+            self._register(task_topic(name), self._routing.serving_queue(usual), rate_limit(task))
         for schedule in schedules:
             if schedule.name not in self._scheduled:
                 self._queue.schedule(schedule)

@@ -175,6 +175,7 @@ def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, eng
 
 @pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
+@pytest.mark.filterwarnings("ignore:Call to .get_connection.")  # by kombu 5.3
 def test_one_queue_stays_on_redis(make_app: MakeApp, tmp_path: Path, start: Any, request: Any) -> None:
     port = free_port()
     url = f"redis://127.0.0.1:{port}"
