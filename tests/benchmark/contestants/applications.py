@@ -115,6 +115,16 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         ("celery[redis]==5.7.0",),
         uses_redis=True,
     ),
+    "celery-brooq": ApplicationSpec(
+        "Celery tasks on brooq",
+        "sqlalchemy-brooq",
+        "with_celery_on_brooq",
+        _BROOQ,
+        _BROOQ_OPTIONS,
+        "1 process with 2 threads",
+        "A task that has started does not run again: after a crash, its job is `dead`. No result is stored.",
+        jobs=1_200,
+    ),
     "dramatiq": ApplicationSpec(
         "Dramatiq, Redis",
         "dramatiq",
