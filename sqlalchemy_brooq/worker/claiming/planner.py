@@ -57,7 +57,7 @@ class _State(Enum):
     IDLE = auto()
     """No backlog is known. The worker searches after a notification or a poll interval."""
     NOTIFIED = auto()
-    """Like `IDLE`, but a notification has named the one topic with new jobs. The worker claims without a search."""
+    """Like `IDLE`, but a notification has named one topic. The worker claims one of its jobs before it searches."""
     FULL = auto()
     """There is a backlog, but no room. The worker waits for a job to finish."""
     READY = auto()
@@ -137,7 +137,7 @@ class ClaimPlanner:
                 self._slots_to_fill = min(capacity.room(), plan.want)
             elif plan.state is _State.NOTIFIED:
                 (notified,) = self._searches.consume_notifications()
-                request = RoundRobin([notified]).request(plan.want)._replace(without_search=True)
+                request = RoundRobin([notified]).request(1)._replace(without_search=True)
             else:
                 request = None
             self.claim_in_progress = request is not None
@@ -157,9 +157,9 @@ class ClaimPlanner:
             if request.limited is not None:
                 self._limited.end_claim(request.limited.name, again=claims is None or len(claims) >= request.want)
             elif request.without_search:
-                if claims is None or len(claims) >= request.want:
+                if claims is None or claims:
                     self._searches.search_now()
-                elif not claims:
+                else:
                     self._searches.count_miss(time.monotonic())
             elif claims is not None:
                 self._round_robin.record(request, claims)
@@ -217,20 +217,18 @@ class ClaimPlanner:
     def _plan(self, capacity: Capacity, now: float) -> _Plan:
         available = self._round_robin.backlogs(capacity.unavailable)
         if not available:
-            if self._can_skip_search(capacity):
-                return _Plan(_State.NOTIFIED, min(capacity.room(), MAX_BATCH_SIZE))
-            return _Plan(_State.IDLE)
+            return _Plan(_State.NOTIFIED if self._can_claim_before_search(capacity) else _State.IDLE)
         backlogs, prefetch = self._prefetch.plan(available, capacity.running, now)
         want = min(capacity.room(prefetch), MAX_BATCH_SIZE)
         if not want:
             return _Plan(_State.FULL)
         return _Plan(_State.READY, want, backlogs, equal_shares=prefetch > 0 and self._prefetch.equal_shares)
 
-    def _can_skip_search(self, capacity: Capacity) -> bool:
+    def _can_claim_before_search(self, capacity: Capacity) -> bool:
         topic = self._searches.single_topic
         if topic is None or topic in self._limited or topic in capacity.unavailable:
             return False
-        # The last free slot goes to the most urgent job of any topic, which only a search can find.
+        # Another topic may have a more urgent job, which only a search can find. A slot must remain for it.
         return capacity.room() > 1
 
     def _search_at(self, plan: _Plan) -> float | None:

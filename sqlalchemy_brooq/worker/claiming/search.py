@@ -62,7 +62,7 @@ class SearchSchedule:
         self._follow_up_at: float | None = None
         self._cooldown_until: float | None = None
         self.single_topic: str | None = None
-        """The topic of a single notification after a quiet period, for which a claim can replace the search.
+        """The topic of a single notification after a quiet period, for which a claim can precede the search.
 
         Quiet means that no other search is pending, the previous notification has brought a job, and searches are full.
         """

@@ -282,9 +282,18 @@ def test_idle_worker_claims_without_a_search(monkeypatch: pytest.MonkeyPatch) ->
     simulation.statements = 0
 
     simulation.commit()
-    simulation.run(0.01)
+    simulation.run(0.001)
 
     assert (len(simulation.latencies), simulation.statements) == (1, 1)
+
+
+def test_claim_without_a_search_leaves_the_other_slots_to_urgent_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = Simulation(monkeypatch)
+    simulation.run(0.1)
+
+    request = simulation.request()
+
+    assert (request.without_search, request.want) == (True, 1)
 
 
 def test_claim_without_a_search_is_followed_by_the_remaining_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
