@@ -119,6 +119,7 @@ class GuardedSession:
         attributes["begin"] = self._begin_again
         for name in _ROLLBACK_METHODS:
             attributes[name] = partial(self._call_with_listeners, name)
+        vars(self.connection)["commit"] = self._on_end  # event listeners get the connection without asking the session
         try:
             yield
         except Exception as error:
@@ -222,6 +223,7 @@ class GuardedSession:
             vars(self.session).pop(name, None)
         if self._transaction is not None:
             _by_connection.pop(self.connection, None)
+            vars(self.connection).pop("commit", None)
         while self._listeners:
             event.remove(self.connection, *self._listeners.popitem())
         while self._other_binds:

@@ -162,6 +162,7 @@ def test_commit_is_refused_on_every_route(engine: Engine, make_queue: MakeQueue)
     create_probe_table(engine)
     endings: dict[str, Action] = {
         "class": Session.commit,
+        "connection, as in a mapper event": lambda s: cast("Any", s.execute(text(INSERT))).connection.commit(),
         "transaction": lambda session: cast("Any", session.get_transaction()).commit(),
         "savepoint": steps(Session.begin_nested, lambda session: cast("Any", session.get_transaction()).commit()),
         "rollback": steps(
