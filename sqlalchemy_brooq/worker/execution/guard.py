@@ -350,10 +350,12 @@ def _before_commit(session: Session) -> None:
 @event.listens_for(PGDialect, "do_execute")
 @event.listens_for(PGDialect, "do_executemany")
 @event.listens_for(PGDialect, "do_execute_no_params")
-def _before_execute(_cursor: Any, statement: str, *arguments: Any) -> None:
+def _before_execute(_cursor: Any, statement: object, *arguments: Any) -> None:
     context = arguments[-1]
     if context is not None and (guarded := _by_connection.get(context.root_connection)):
-        guarded.before_query(may_end_transaction=not _SINGLE_QUERY.fullmatch(statement))
+        # exec_driver_sql() also accepts what the driver does, such as psycopg.sql.SQL.
+        is_single_query = isinstance(statement, str) and _SINGLE_QUERY.fullmatch(statement)
+        guarded.before_query(may_end_transaction=not is_single_query)
 
 
 def _query(connection: Connection, statement: Executable) -> Any:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from psycopg.sql import SQL
 from sqlalchemy import URL, Engine, NullPool, create_engine, event, insert, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
@@ -156,6 +157,13 @@ def test_error_before_the_mark_is_the_one_reported(engine: Engine, make_queue: M
     }
 
     assert run(engine, make_queue, "psycopg2", actions) == {"not sent": "ProgrammingError", "aborted": "KeyError"}
+
+
+def test_handler_can_execute_sql_composed_by_the_driver(engine: Engine, make_queue: MakeQueue) -> None:
+    statement: Any = SQL("SELECT {}").format(1)
+    actions: dict[str, Action] = {"composed": lambda session: session.connection().exec_driver_sql(statement)}
+
+    assert run(engine, make_queue, "psycopg", actions) == {"composed": "done"}
 
 
 def test_commit_is_refused_on_every_route(engine: Engine, make_queue: MakeQueue) -> None:
