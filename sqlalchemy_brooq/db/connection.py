@@ -36,8 +36,8 @@ from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import (
     CLIENT_CHECK_INTERVAL,
     MARK_VARIABLE,
-    check_client_in_session,
     limit_statements,
+    set_client_check_interval,
 )
 from sqlalchemy_brooq.util.compat import has_application_listener, invalidate_pool, socket_of, wrap_connection
 from sqlalchemy_brooq.util.forks import detach_socket
@@ -52,8 +52,8 @@ PING_AFTER: Final = 0.25
 """Seconds since its last checkout after which a pooled connection is pinged. A busy worker never pings."""
 CHECKS_CLIENT: Final = "brooq_checks_client"
 """The key in a connection's ``info`` that says whether its server can check that the client is connected."""
-_ENDS_WITH_CLIENT: Final = "brooq_ends_with_client"
-"""The key in a connection's ``info`` that holds the result of `end_session_with_client`."""
+_CLIENT_CHECKS_ENABLED: Final = "brooq_client_checks_enabled"
+"""The key in a connection's ``info`` that holds the result of `enable_client_checks`."""
 IS_SIMULATED: Final = "brooq_is_simulated"
 """The key in a connection's ``info`` that is set if its transactions are savepoints of the test helpers."""
 DUPLICATES: Final = "brooq_duplicates"
@@ -442,7 +442,7 @@ def end_with_client(connection: Connection) -> None:
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
 
 
-def end_session_with_client(connection: Connection, guard: Guard) -> bool:
+def enable_client_checks(connection: Connection, guard: Guard) -> bool:
     """Like `end_with_client`, but for all later transactions of the idle *connection*. Return whether that applies.
 
     It does not if the setting could reach other clients of a pooler, replace one of the application, or be reset by a
@@ -453,18 +453,18 @@ def end_session_with_client(connection: Connection, guard: Guard) -> bool:
         return False
     if any(has_application_listener(pool, name) for name in ("checkout", "checkin", "reset")):
         return False
-    if _ENDS_WITH_CLIENT not in connection.info:
+    if _CLIENT_CHECKS_ENABLED not in connection.info:
         driver: Any = connection.connection.driver_connection
         parameters = {"pid": _reported_pid(driver), "interval": CLIENT_CHECK_INTERVAL - 1}  # not the MARK_INTERVAL
         try:
             with _guarding(driver, guard), standard_errors(connection.dialect), connection.begin():
-                is_set = connection.scalar(check_client_in_session(), parameters) is not None
+                is_set = connection.scalar(set_client_check_interval(), parameters) is not None
         except DBAPIError as error:
             if error.connection_invalidated:
                 raise
             is_set = False  # the server cannot check its clients
-        connection.info[_ENDS_WITH_CLIENT] = is_set
-    return bool(connection.info[_ENDS_WITH_CLIENT])
+        connection.info[_CLIENT_CHECKS_ENABLED] = is_set
+    return bool(connection.info[_CLIENT_CHECKS_ENABLED])
 
 
 def _reported_pid(driver_connection: Any) -> int | None:

@@ -431,7 +431,7 @@ def limit_statements(*, local: bool) -> Executable:
 
 
 @cache
-def check_client_in_session() -> Executable:
+def set_client_check_interval() -> Executable:
     """Set ``client_connection_check_interval`` for the session, if it is off. Returns a row if it was set.
 
     Parameters: ``interval`` in milliseconds, and ``pid``, the process ID that was reported at login. A pooler makes

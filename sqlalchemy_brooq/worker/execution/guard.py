@@ -20,7 +20,7 @@ from sqlalchemy_brooq.db.connection import (
     Guard,
     SocketHandle,
     check_out,
-    end_session_with_client,
+    enable_client_checks,
     is_idle,
     mark_transaction,
 )
@@ -81,7 +81,7 @@ class GuardedSession:
         self._misuse: str | None = None
         self._misuse_repeats = False
         self._has_begun = False
-        self._ends_with_client = False
+        self._client_checks_enabled = False
         self.is_marked = False
         self._listeners: dict[str, Callable[..., None]] = {}
         self._other_binds: dict[Connection, _ReadOnlyBind] = {}
@@ -97,7 +97,7 @@ class GuardedSession:
             if isinstance(bind := self.session.get_bind(**arguments), Engine):
                 # The session then uses this connection whenever it needs one from that engine.
                 arguments["bind"] = self._checked_out = check_out(bind, watch_ping)
-                self._ends_with_client = end_session_with_client(self._checked_out, watch_ping)
+                self._client_checks_enabled = enable_client_checks(self._checked_out, watch_ping)
         self.connection = self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED})
         self._driver_connection: Any = self.connection.connection.driver_connection
         self._socket = SocketHandle(self._driver_connection)
@@ -128,7 +128,7 @@ class GuardedSession:
             raise
         self._check_intact()
 
-    def before_query(self, *, may_end_transaction: bool = False) -> None:
+    def before_statement(self, *, may_end_transaction: bool = False) -> None:
         """Check that the transaction is still open, and mark it if necessary.
 
         Marking it earlier would make a handler's other work count as time idle in a transaction. Unless the connection
@@ -138,7 +138,7 @@ class GuardedSession:
             self._has_begun = True
         elif self._has_begun:
             self._reject(_ENDED_MESSAGE)
-        if not self.is_marked and (may_end_transaction or not self._ends_with_client):
+        if not self.is_marked and (may_end_transaction or not self._client_checks_enabled):
             self._mark()
 
     def add_listeners(self) -> None:
@@ -243,7 +243,7 @@ class GuardedSession:
         """Wrap ``Session.connection`` to mark the transaction, because statements on the driver fire no event."""
         connection: Connection = self._call_with_listeners("connection", *args, **kwargs)
         if connection is self.connection and not self.is_marked:
-            self.before_query(may_end_transaction=True)
+            self.before_statement(may_end_transaction=True)
         return connection
 
     def _call_with_listeners(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -355,7 +355,7 @@ def _before_execute(_cursor: Any, statement: object, *arguments: Any) -> None:
     if context is not None and (guarded := _by_connection.get(context.root_connection)):
         # exec_driver_sql() also accepts what the driver does, such as psycopg.sql.SQL.
         is_single_query = isinstance(statement, str) and _SINGLE_QUERY.fullmatch(statement)
-        guarded.before_query(may_end_transaction=not is_single_query)
+        guarded.before_statement(may_end_transaction=not is_single_query)
 
 
 def _query(connection: Connection, statement: Executable) -> Any:

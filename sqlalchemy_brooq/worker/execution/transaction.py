@@ -195,7 +195,7 @@ class AttemptTransaction:
         # The worker's own statement must return within a lease. The writes below are the handler's, so the handler's
         # timeouts apply to them.
         self._attempt.watch_connection(self._guarded)
-        self._guarded.before_query()
+        self._guarded.before_statement()
         self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
         jobs = _chained_jobs(self._claim)
