@@ -20,7 +20,7 @@ from sqlalchemy_brooq.db.connection import (
     Guard,
     SocketHandle,
     check_out,
-    end_session_with_client,
+    enable_client_checks,
     is_idle,
     mark_transaction,
 )
@@ -81,7 +81,7 @@ class GuardedSession:
         self._misuse: str | None = None
         self._misuse_repeats = False
         self._has_begun = False
-        self._ends_with_client = False
+        self._client_checks_enabled = False
         self.is_marked = False
         self._listeners: dict[str, Callable[..., None]] = {}
         self._other_binds: dict[Connection, _ReadOnlyBind] = {}
@@ -97,7 +97,7 @@ class GuardedSession:
             if isinstance(bind := self.session.get_bind(**arguments), Engine):
                 # The session then uses this connection whenever it needs one from that engine.
                 arguments["bind"] = self._checked_out = check_out(bind, watch_ping)
-                self._ends_with_client = end_session_with_client(self._checked_out, watch_ping)
+                self._client_checks_enabled = enable_client_checks(self._checked_out, watch_ping)
         self.connection = self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED})
         self._driver_connection: Any = self.connection.connection.driver_connection
         self._socket = SocketHandle(self._driver_connection)
@@ -119,6 +119,7 @@ class GuardedSession:
         attributes["begin"] = self._begin_again
         for name in _ROLLBACK_METHODS:
             attributes[name] = partial(self._call_with_listeners, name)
+        vars(self.connection)["commit"] = self._on_end  # event listeners get the connection without asking the session
         try:
             yield
         except Exception as error:
@@ -127,7 +128,7 @@ class GuardedSession:
             raise
         self._check_intact()
 
-    def before_query(self, *, may_end_transaction: bool = False) -> None:
+    def before_statement(self, *, may_end_transaction: bool = False) -> None:
         """Check that the transaction is still open, and mark it if necessary.
 
         Marking it earlier would make a handler's other work count as time idle in a transaction. Unless the connection
@@ -137,7 +138,7 @@ class GuardedSession:
             self._has_begun = True
         elif self._has_begun:
             self._reject(_ENDED_MESSAGE)
-        if not self.is_marked and (may_end_transaction or not self._ends_with_client):
+        if not self.is_marked and (may_end_transaction or not self._client_checks_enabled):
             self._mark()
 
     def add_listeners(self) -> None:
@@ -222,6 +223,7 @@ class GuardedSession:
             vars(self.session).pop(name, None)
         if self._transaction is not None:
             _by_connection.pop(self.connection, None)
+            vars(self.connection).pop("commit", None)
         while self._listeners:
             event.remove(self.connection, *self._listeners.popitem())
         while self._other_binds:
@@ -241,7 +243,7 @@ class GuardedSession:
         """Wrap ``Session.connection`` to mark the transaction, because statements on the driver fire no event."""
         connection: Connection = self._call_with_listeners("connection", *args, **kwargs)
         if connection is self.connection and not self.is_marked:
-            self.before_query(may_end_transaction=True)
+            self.before_statement(may_end_transaction=True)
         return connection
 
     def _call_with_listeners(self, method: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -348,10 +350,12 @@ def _before_commit(session: Session) -> None:
 @event.listens_for(PGDialect, "do_execute")
 @event.listens_for(PGDialect, "do_executemany")
 @event.listens_for(PGDialect, "do_execute_no_params")
-def _before_execute(_cursor: Any, statement: str, *arguments: Any) -> None:
+def _before_execute(_cursor: Any, statement: object, *arguments: Any) -> None:
     context = arguments[-1]
     if context is not None and (guarded := _by_connection.get(context.root_connection)):
-        guarded.before_query(may_end_transaction=not _SINGLE_QUERY.fullmatch(statement))
+        # exec_driver_sql() also accepts what the driver does, such as psycopg.sql.SQL.
+        is_single_query = isinstance(statement, str) and _SINGLE_QUERY.fullmatch(statement)
+        guarded.before_statement(may_end_transaction=not is_single_query)
 
 
 def _query(connection: Connection, statement: Executable) -> Any:
