@@ -467,6 +467,11 @@ def enable_client_checks(connection: Connection, guard: Guard) -> bool:
     return bool(connection.info[_CLIENT_CHECKS_ENABLED])
 
 
+def forget_client_checks(connection: Connection) -> None:
+    """Make the next `enable_client_checks` contact the server again, because the application resets its settings."""
+    connection.info.pop(_CLIENT_CHECKS_ENABLED, None)
+
+
 def _reported_pid(driver_connection: Any) -> int | None:
     if hasattr(driver_connection, "get_server_pid"):  # asyncpg
         return int(driver_connection.get_server_pid())

@@ -133,7 +133,9 @@ def test_retry_gets_the_locks_of_a_timed_out_query(make_queue: MakeQueue, direct
         assert tuple(connection.execute(text(SETTINGS)).one()) == ("0", "0" if is_pooled else "250ms", "0")
 
 
-@pytest.mark.parametrize("setup", ["plain", "own setting", "reset listener", "reset by a task", "failed task"])
+@pytest.mark.parametrize(
+    "setup", ["plain", "own setting", "reset listener", "reset by a task", "reset between", "failed task"]
+)
 def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engine, setup: str) -> None:
     options = "-c client_connection_check_interval=1h" if setup == "own setting" else ""
     application = create_engine(engine.url, pool_size=1, max_overflow=0, connect_args={"options": options})
@@ -155,9 +157,13 @@ def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engi
 
     if setup == "reset listener":
         event.listen(application, "reset", reset)
-    add_jobs(engine, work.job(), work.job())
     with queue:
-        eventually(all_settled(engine))
+        for _ in range(2):
+            add_jobs(engine, work.job())
+            eventually(all_settled(engine))
+            if setup == "reset between":
+                with application.begin() as connection:
+                    connection.execute(text("reset all"))
 
     assert [interval in ("250ms", "251ms") for interval in intervals] == [True, True]
     if setup == "own setting":

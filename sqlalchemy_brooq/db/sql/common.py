@@ -432,15 +432,17 @@ def limit_statements(*, local: bool) -> Executable:
 
 @cache
 def set_client_check_interval() -> Executable:
-    """Set ``client_connection_check_interval`` for the session, if it is off. Returns a row if it was set.
+    """Set ``client_connection_check_interval`` for the session; returns no row if it already has another value.
 
     Parameters: ``interval`` in milliseconds, and ``pid``, the process ID that was reported at login. A pooler makes
     that up, so nothing is set behind one.
     """
     name = "client_connection_check_interval"
     is_direct = func.pg_backend_pid() == bindparam("pid", type_=BigInteger)
-    setting = func.set_config(name, cast(bindparam("interval", type_=Integer), Text), False)
-    return select(setting).where(is_direct, func.current_setting(name) == "0")
+    interval = cast(bindparam("interval", type_=Integer), Text).concat("ms")
+    return select(func.set_config(name, interval, False)).where(
+        is_direct, func.current_setting(name).in_(["0", interval])
+    )
 
 
 def set_statement_timeout() -> Executable:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.db.connection import (
     SocketHandle,
     check_out,
     enable_client_checks,
+    forget_client_checks,
     is_idle,
     mark_transaction,
 )
@@ -45,6 +46,7 @@ _ROLLBACK_METHODS: Final = ("rollback", "close", "reset", "invalidate", "get_tra
 """The methods of a session that lead to a rollback. Unlike a commit, it fires no session event beforehand."""
 _SINGLE_QUERY: Final = re.compile(r"\s*(SELECT|INSERT|UPDATE|DELETE|WITH)\b[^;]*", re.IGNORECASE)
 """Matches SQL that can neither end a transaction nor begin a savepoint, whose rollback would undo a later mark."""
+_RESET: Final = re.compile(r"\s*(RESET|DISCARD)\b", re.IGNORECASE)
 _HAS_MARK: Final = select(has_mark())
 _MISUSE_MESSAGE: Final = "the worker owns this transaction; return to commit, raise to roll back, or use begin_nested()"
 _ENDED_MESSAGE: Final = f"the transaction was ended by SQL or the driver, and its writes may remain; {_MISUSE_MESSAGE}"
@@ -81,6 +83,7 @@ class GuardedSession:
         self._misuse: str | None = None
         self._misuse_repeats = False
         self._has_begun = False
+        self._first_cursor: Any = None
         self._client_checks_enabled = False
         self.is_marked = False
         self._listeners: dict[str, Callable[..., None]] = {}
@@ -128,16 +131,15 @@ class GuardedSession:
             raise
         self._check_intact()
 
-    def before_statement(self, *, may_end_transaction: bool = False) -> None:
+    def before_statement(self, cursor: Any = None, *, may_end_transaction: bool = False) -> None:
         """Check that the transaction is still open, and mark it if necessary.
 
         Marking it earlier would make a handler's other work count as time idle in a transaction. Unless the connection
         already has that setting, the mark also makes the server notice `abort` or a killed process during a statement.
         """
-        if not is_idle(self._driver_connection):
-            self._has_begun = True
-        elif self._has_begun:
-            self._reject(_ENDED_MESSAGE)
+        self._check_open()
+        if not self._has_begun:
+            self._first_cursor = cursor
         if not self.is_marked and (may_end_transaction or not self._client_checks_enabled):
             self._mark()
 
@@ -161,12 +163,11 @@ class GuardedSession:
 
     def check_not_ended(self) -> None:
         """Raise `TransactionMisused` if the transaction was ended without SQLAlchemy's knowledge."""
-        if not self._has_begun or self._state_unknown or self.connection.invalidated:
+        if self._transaction is None or self._state_unknown or self.connection.invalidated:
             return
         if self.connection.get_transaction() is not self._transaction:  # rolled back by a failed flush
             return
-        if is_idle(self._driver_connection):
-            self._reject(_ENDED_MESSAGE)
+        self._check_open()
         if self.is_marked and _query(self.connection, _HAS_MARK) is False:
             self._reject(f"{_ENDED_MESSAGE}. RESET ALL also causes this error: reset settings by name")
 
@@ -228,6 +229,12 @@ class GuardedSession:
             event.remove(self.connection, *self._listeners.popitem())
         while self._other_binds:
             self._other_binds.popitem()[1].release()
+
+    def _check_open(self) -> None:
+        if not is_idle(self._driver_connection):
+            self._has_begun = True
+        elif self._has_begun or _was_sent(self._first_cursor):
+            self._reject(_ENDED_MESSAGE)
 
     def _mark(self) -> None:
         try:
@@ -350,12 +357,20 @@ def _before_commit(session: Session) -> None:
 @event.listens_for(PGDialect, "do_execute")
 @event.listens_for(PGDialect, "do_executemany")
 @event.listens_for(PGDialect, "do_execute_no_params")
-def _before_execute(_cursor: Any, statement: object, *arguments: Any) -> None:
+def _before_execute(cursor: Any, statement: object, *arguments: Any) -> None:
     context = arguments[-1]
-    if context is not None and (guarded := _by_connection.get(context.root_connection)):
-        # exec_driver_sql() also accepts what the driver does, such as psycopg.sql.SQL.
-        is_single_query = isinstance(statement, str) and _SINGLE_QUERY.fullmatch(statement)
-        guarded.before_statement(may_end_transaction=not is_single_query)
+    if context is None:
+        return
+    sql = statement if isinstance(statement, str) else ""  # exec_driver_sql() also accepts psycopg.sql.SQL
+    if guarded := _by_connection.get(context.root_connection):
+        guarded.before_statement(cursor, may_end_transaction=not _SINGLE_QUERY.fullmatch(sql))
+    elif _RESET.match(sql):
+        forget_client_checks(context.root_connection)
+
+
+def _was_sent(cursor: Any) -> bool:
+    """Return whether *cursor* has begun a transaction. psycopg2 does not if it cannot convert the parameters."""
+    return cursor is not None and getattr(cursor, "query", "") is not None
 
 
 def _query(connection: Connection, statement: Executable) -> Any:

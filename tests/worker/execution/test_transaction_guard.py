@@ -150,6 +150,19 @@ def test_only_a_handler_that_could_end_its_transaction_pays_for_the_mark(
     assert marked == {"ORM": False, "text": False, "connection": True, "in a failed savepoint": True}
 
 
+@all_drivers
+def test_commit_on_the_driver_is_reported_without_the_mark(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    create_probe_table(engine)
+
+    def commit_behind_the_session(session: Session) -> None:
+        result: Any = session.execute(text(INSERT))
+        result.connection.connection.commit()
+
+    actions = {"return": commit_behind_the_session, "raise": steps(commit_behind_the_session, raising(KeyError()))}
+
+    assert run(engine, make_queue, driver, actions) == dict.fromkeys(actions, MISUSED)
+
+
 def test_error_before_the_mark_is_the_one_reported(engine: Engine, make_queue: MakeQueue) -> None:
     actions = {
         "not sent": lambda session: session.execute(text("SELECT :value"), {"value": object()}),
