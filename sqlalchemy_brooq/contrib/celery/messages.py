@@ -15,6 +15,10 @@ from sqlalchemy_brooq.states import CELERY_MESSAGE
 
 TASK_ID: Final = "celery_task_id"
 """The key in the payload by which ``revoke`` finds a job."""
+STARTED: Final = "celery_started"
+"""The key in ``meta`` that is true from the start of a task until the job waits for its retry."""
+REVOKED: Final = "celery_revoked"
+"""The key in ``meta`` that ``revoke`` sets. A running task finishes, but does not start again."""
 _CONTENT_TYPE: Final = "application/json"
 
 

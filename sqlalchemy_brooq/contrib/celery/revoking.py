@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from celery import states
@@ -9,22 +10,25 @@ from celery.app import control
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.messages import TASK_ID
+from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, TASK_ID
 from sqlalchemy_brooq.db.connection import short_transaction
-from sqlalchemy_brooq.db.sql.enqueue import find_unfinished
+from sqlalchemy_brooq.db.sql.steps import update_unfinished
 
 
 class Control(control.Control):
     """The class of ``app.control``."""
 
     def revoke(self, task_id: Any, destination: Any = None, terminate: bool = False, *args: Any, **options: Any) -> Any:
-        """Cancel the unfinished jobs of one task ID or of a list, and tell the broker's workers if there are any."""
+        """Keep the tasks with one ID or a list of IDs from starting, and tell the broker's workers if there are any."""
         if terminate:
             raise brooq.ConfigError(["terminate: a running task cannot be killed; revoke it without terminate=True"])
         task_ids = [str(each) for each in task_id] if isinstance(task_id, list | tuple | set) else [str(task_id)]
         with short_transaction(self.app._sender.engine()) as connection:  # noqa: SLF001
-            for job_id in connection.scalars(find_unfinished(TASK_ID, task_ids)).all():
-                brooq.cancel(connection, job_id, reason="revoked")
+            jobs = connection.execute(update_unfinished(TASK_ID, task_ids), {"json": json.dumps({REVOKED: True})})
+            for job in jobs.all():
+                # The worker would treat a running task as hung if its job were canceled, and end its process.
+                if not (job.state == brooq.JobState.PROCESSING and json.loads(job.meta).get(STARTED)):
+                    brooq.cancel(connection, job.id, reason="revoked")
         for each in task_ids:  # also for a task that has no job yet
             if internals.stored_state(self.app.backend, each) in (states.PENDING, states.RETRY):
                 internals.store_revoked(self.app.backend, each)

@@ -10,14 +10,13 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Final, NoReturn
+from typing import Any, NoReturn
 
 from celery import signals, states
 from celery.exceptions import (
     MaxRetriesExceededError,
     NotRegistered,
     SoftTimeLimitExceeded,
-    TaskRevokedError,
     TimeLimitExceeded,
     WorkerLostError,
 )
@@ -26,7 +25,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, call_within_limits, time_limits
-from sqlalchemy_brooq.contrib.celery.messages import Message
+from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
 from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, queue_topic, task_topic
 from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Sender
 from sqlalchemy_brooq.db.errors import format_error
@@ -35,9 +34,6 @@ from sqlalchemy_brooq.states import CELERY_MESSAGE, HOOK_FOR, Event
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker.execution.retry import Decided
 from sqlalchemy_brooq.worker.execution.steps import open_attempt
-
-_STARTED: Final = "celery_started"
-"""The key in ``meta`` that is true from the start of a task without ``acks_late`` until it asks for a retry."""
 
 
 def handle_message(app: Any, sender: Sender, claim: brooq.Claim) -> None:
@@ -68,7 +64,8 @@ class Execution:
         self._task = task
         self._claim = claim
         self._attempt, self._steps = open_attempt(claim)
-        self._has_started_before = bool(meta.get(_STARTED))
+        self._has_started_before = bool(meta.get(STARTED))
+        self._is_revoked = bool(meta.get(REVOKED))
         self._is_replay = "replays" in meta
         self._message = replace(message, options=meta.get(CELERY_MESSAGE, message.options))
         self._request = self._message.to_request(redelivered=claim.requeues > 0)
@@ -81,11 +78,10 @@ class Execution:
 
     def run(self) -> None:
         """Call the task, unless it must not run. Return if the job is done, and raise `Decided` otherwise."""
-        if self._has_started_before:
+        if self._has_started_before and not self._task.acks_late:
             self._fail(WorkerLostError("the worker was lost while the task ran; only acks_late would run it again"))
-        if self._was_revoked_in_advance():
-            internals.report_revoked(self._task, self._request, expired=False)
-            self._end_reported(Event.CANCELED, TaskRevokedError("revoked"))
+        if self._is_revoked or self._was_revoked_in_advance():
+            _cancel()
         internals.report_received(self._task, self._request)
         self._mark_start()
         trace = self._trace()
@@ -95,7 +91,7 @@ class Execution:
             return
         if not trace.is_reported:
             self._fail(trace.error)
-        self._end_reported(Event.DEAD, trace.error)
+        self._end_reported(trace.error)
 
     def is_retry(self, headers: dict[str, Any]) -> bool:
         """Return whether a message with *headers* is the first retry that this attempt asks for."""
@@ -111,13 +107,18 @@ class Execution:
     def _store_retry(self, call: Call, reason: BaseException | None) -> None:
         """Make this job the retry if it can be. Otherwise, enqueue a new job when this one is done."""
         if not self._is_same_job(call):
+            self._update_unless_revoked({})
             self._claim.chain(call.to_job())
             return
         columns = {}
         if call.message.to_request()["expires"] != self._request["expires"]:
             columns["expires_at"] = _timestamp(call.expires)
-        self._steps.update_job({_STARTED: False, CELERY_MESSAGE: call.message.options}, **columns)
+        self._update_unless_revoked({STARTED: False, CELERY_MESSAGE: call.message.options}, **columns)
         _decide(Event.FAILED, reason, _time_until(call.start or timedelta(0)))
+
+    def _update_unless_revoked(self, meta: dict[str, Any], **columns: Any) -> None:
+        if self._steps.update_job(meta, **columns).get(REVOKED):
+            _cancel()
 
     def _is_same_job(self, call: Call) -> bool:
         mine, other = self._message, call.message
@@ -131,8 +132,8 @@ class Execution:
 
     def _mark_start(self) -> None:
         self._claim.check()
-        if self._is_replay or not self._task.acks_late:  # the original of a replay may have removed its on_failure
-            self._steps.update_job({_STARTED: not self._task.acks_late}, on_failure=queue_topic(self._message.queue))
+        # The original of a replay may have removed its on_failure.
+        self._steps.update_job({STARTED: True}, on_failure=queue_topic(self._message.queue))
 
     def _trace(self) -> internals.Trace:
         error: Exception
@@ -158,13 +159,13 @@ class Execution:
                 internals.report_failure(self._task, self._request, error)
         except Exception:  # noqa: BLE001 - from the result backend, an errback or a hook
             _decide(Event.DEAD, error)
-        self._end_reported(Event.DEAD, error)
+        self._end_reported(error)
 
-    def _end_reported(self, event: Event, error: Exception) -> NoReturn:
-        """End the job without its ``on_failure`` job, which would report it a second time."""
+    def _end_reported(self, error: Exception) -> NoReturn:
+        """Make the job dead without its ``on_failure`` job, which would report it a second time."""
         with suppress(Exception):  # that is better than running the task again
             self._steps.update_job({}, on_failure=None)
-        _decide(event, error)
+        _decide(Event.DEAD, error)
 
 
 def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
@@ -185,6 +186,11 @@ def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
 def _has_succeeded(task: Any, message: Message) -> bool:
     """Return whether the task has stored its result, although its job could not be marked as done."""
     return bool(internals.stored_state(task.backend, message.task_id) == states.SUCCESS)
+
+
+def _cancel() -> NoReturn:
+    """End the job of a revoked task. Its ``on_failure`` job tells Celery."""
+    raise brooq.CancelJob("revoked")
 
 
 def _decide(event: Event, error: BaseException | None, delay: timedelta | None = None) -> NoReturn:

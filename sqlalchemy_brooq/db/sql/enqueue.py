@@ -30,7 +30,6 @@ from sqlalchemy_brooq.db.sql.common import (
     cancel_attributed,
     holds_unique_key,
     in_states,
-    leased,
     leaving,
     materialized,
     not_paused,
@@ -39,7 +38,7 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.retention import delete_jobs
 from sqlalchemy_brooq.models import BASIC_COLUMNS, DEBOUNCING, JOB, KEY_COLUMNS, OPTION_COLUMNS
-from sqlalchemy_brooq.states import CHANNEL, HOOK_FOR, TERMINAL, Event
+from sqlalchemy_brooq.states import CHANNEL, TERMINAL, Event
 
 #: The parameters of an insert. ``payload`` and ``meta`` are JSON text. All but the first three are optional.
 PARAMETER_TYPES: Final[dict[str, Any]] = {
@@ -232,16 +231,6 @@ def find_outcome() -> Executable:
 def find_job() -> Executable:
     """Select (updated_at, state) of a job. Parameter: ``job_id``."""
     return select(JOB.c.updated_at, JOB.c.state).where(JOB.c.id == JOB_ID)
-
-
-def find_unfinished(field: str, values: Collection[str]) -> AnySelect:
-    """Select the IDs of the unfinished jobs, except hooks, that have one of *values* in a *field* of their payload.
-
-    It reads all unfinished jobs, through the indexes of the waiting and the running ones.
-    """
-    has_value = JOB.c.payload[field].astext == sa.any_(sa.literal(list(values), TEXT_ARRAY))
-    is_hook = func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_not(None)
-    return select(JOB.c.id).where(leaving(Event.CLAIMED) | leased(), has_value, ~is_hook).order_by(JOB.c.id)
 
 
 @cache

@@ -15,10 +15,11 @@ Progress commits together with `renewed_attempts`. A replay that continues gets 
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import any_, bindparam, case, cast, delete, or_, select, update
+from sqlalchemy import Update, any_, bindparam, case, cast, delete, func, literal, or_, select, update
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
 from sqlalchemy.types import Text
@@ -31,13 +32,18 @@ from sqlalchemy_brooq.db.sql.common import (
     WORKER,
     AnySelect,
     held,
+    in_array,
     is_json,
     json_object,
+    leased,
+    leaving,
     materialized,
     per_row,
 )
 from sqlalchemy_brooq.models import JOB, STEP
-from sqlalchemy_brooq.states import MAX_NAME_LENGTH
+from sqlalchemy_brooq.states import HOOK_FOR, MAX_NAME_LENGTH, Event
+
+_META: Final = cast(JOB.c.meta, Text).label("meta")
 
 # The padding makes these names too long for a step, so that no version of this library takes such a row for a result.
 ERROR_PREFIX: Final = "error:".ljust(MAX_NAME_LENGTH)
@@ -80,15 +86,30 @@ def delete_steps() -> Executable:
 def update_held(*columns: str) -> Executable:
     """Merge the object ``json`` into a job's ``meta``, and set each of *columns* to ``new_<column>``.
 
-    Returns the job's ID, with the fence of `while_held`.
+    Returns the new ``meta`` as JSON text, with the fence of `while_held`.
     """
     job = while_held().cte("job_held")
+    values = {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
+    return _merge_meta().where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(_META)
+
+
+def update_unfinished(field: str, values: Collection[str]) -> Executable:
+    """Merge the object ``json`` into the ``meta`` of the unfinished jobs with one of *values* in a payload's *field*.
+
+    Returns (id, state, meta), with ``meta`` as JSON text. It skips hooks, and reads all other unfinished jobs.
+    """
+    has_value = JOB.c.payload[field].astext == any_(literal(list(values), TEXT_ARRAY))
+    is_hook = func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_not(None)
+    jobs = select(JOB.c.id).where(leaving(Event.CLAIMED) | leased(), has_value, ~is_hook)
+    locked = jobs.order_by(JOB.c.id).with_for_update(key_share=True).correlate(None)
+    return _merge_meta().where(in_array(JOB.c.id, locked)).returning(JOB.c.id, JOB.c.state, _META)
+
+
+def _merge_meta() -> Update:
     meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
     merged = per_row(meta.concat(cast(bindparam("json", type_=Text), JSONB)))
     # updated_at is indexed. If it stays the same, PostgreSQL can update the row without touching any index.
-    values: dict[str, Any] = {"meta": merged, "updated_at": JOB.c.updated_at}
-    values |= {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
-    return update(JOB).where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(JOB.c.id)
+    return update(JOB).values(meta=merged, updated_at=JOB.c.updated_at)
 
 
 def renewed_attempts(*, is_running: bool) -> dict[str, int]:

@@ -216,13 +216,15 @@ class AttemptSteps:
             raise timeout
         return self._store.decode(message.value)
 
-    def update_job(self, meta: Mapping[str, Any], **columns: Any) -> None:
+    def update_job(self, meta: Mapping[str, Any], **columns: Any) -> Any:
         """Add the keys of *meta* to the job's ``meta``, and set its *columns*, for handlers in ``contrib``.
 
-        This is fenced and retried like a step. Unlike a step, it is not progress, and a replay does not get *meta*.
+        Returns the new ``meta``. This is fenced and retried like a step. Unlike a step, it is not progress, and a
+        replay does not get *meta*.
         """
         values = {f"new_{name}": value for name, value in columns.items()}
-        self._save("the job's state", self._store.execute, update_held(*columns), json=json.dumps(meta), **values)
+        row = self._save("the job's state", self._store.execute, update_held(*columns), json=json.dumps(meta), **values)
+        return json.loads(row.meta)
 
     def forget_unhandled(self, error: BaseException) -> None:
         """Delete the stored errors that the task has not handled after all, because its attempt ends with *error*.

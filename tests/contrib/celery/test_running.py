@@ -176,7 +176,7 @@ def test_revoked_member_of_a_chain_runs_only_as_a_replay(app: Any, db: Session, 
 
     last.revoke()
 
-    assert run() == ["done", "canceled"]
+    assert run() == ["done", "canceled", "done"]
     brooq.replay(db, enqueued(db)[1].id)
     assert run() == ["done"]
 

@@ -103,7 +103,25 @@ def test_threads_keep_their_requests_apart(app: Any, engine: Engine) -> None:
     assert [result.result for result in results] == [[result.id, "shop"] for result in results]
 
 
-@pytest.mark.parametrize("ending", ["revoke", "lease"])
+@pytest.mark.parametrize("retry", [None, {}, {"args": [1]}], ids=str)
+def test_revoked_task_finishes_but_does_not_retry(app: Any, engine: Engine, retry: Any) -> None:
+    calls = []
+
+    @app.task(bind=True, acks_late=retry is None)
+    def task(self: Any, *args: Any) -> None:
+        calls.append(args)
+        app.control.revoke(self.request.id)
+        if retry is not None:
+            raise self.retry(countdown=0, **retry)
+
+    result = task.delay()
+    with app.register_tasks():
+        eventually(lambda: states(engine) == (["done"] if retry is None else ["canceled", "done"]))
+
+    assert (len(calls), result.state) == (1, "SUCCESS" if retry is None else "REVOKED")
+
+
+@pytest.mark.parametrize("ending", ["cancel", "lease"])
 def test_task_that_has_lost_its_job_neither_repeats_nor_retries(app: Any, engine: Engine, ending: str) -> None:
     claims, release = [], threading.Event()
 
@@ -116,15 +134,19 @@ def test_task_that_has_lost_its_job_neither_repeats_nor_retries(app: Any, engine
     result = task.delay()
     with app.register_tasks() as queue:
         eventually(lambda: claims)
-        result.revoke() if ending == "revoke" else expire_leases(engine)
+        if ending == "cancel":
+            with queue.begin() as session:
+                brooq.cancel(session, claims[0].id)
+        else:
+            expire_leases(engine)
         eventually(result.ready)
         queue._state.worker.check_leases()
         eventually(lambda: claims[0].interrupted)
         release.set()
 
     stored = app.AsyncResult(result.id)
-    assert (len(claims), states(engine)[0]) == (1, "canceled" if ending == "revoke" else "dead")
-    assert stored.state == "REVOKED" if ending == "revoke" else isinstance(stored.result, WorkerLostError)
+    assert (len(claims), states(engine)[0]) == (1, "canceled" if ending == "cancel" else "dead")
+    assert stored.state == "REVOKED" if ending == "cancel" else isinstance(stored.result, WorkerLostError)
 
 
 def test_kill_repeats_only_tasks_with_acks_late(app: Any, engine: Engine, tmp_path: Path, start: Any) -> None:
