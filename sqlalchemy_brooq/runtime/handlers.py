@@ -122,6 +122,10 @@ class Registry:
                 classes = union_classes(evaluate_annotation(parameter.annotation, function))
                 self.session_classes.update(cls for cls in classes if is_subclass(cls, Session, AsyncSession))
 
+    def share_rate_limit(self, topic: str, other: str) -> None:
+        """Make *topic* spend the tokens of the topic *other*, which has the same ``rate_limit``."""
+        self.handlers = MappingProxyType({**self.handlers, topic: replace(self.handlers[topic], lock_topic=other)})
+
     def add_schedule(self, schedule: Schedule, job_options: Mapping[str, str]) -> None:
         """Declare *schedule*, or raise `RegistrationError` if its name is taken."""
         if schedule.name in self.schedules:

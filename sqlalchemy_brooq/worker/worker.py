@@ -116,7 +116,9 @@ class Worker:
         prefetch = create_prefetch(config.prefetch, config.workers, with_max_requeues)
         dispatcher_wakeup = Wakeup()
         self._resolver_wakeup = Wakeup()
-        limited = LimitedTopics(LimitedTopic(name, handler.options) for name, handler in handlers.items())
+        limited = LimitedTopics(
+            LimitedTopic(name, handler.options, handler.lock_topic) for name, handler in handlers.items()
+        )
         self._limited = limited
         reporter = EventReporter(metrics)
         self._tracker = AttemptTracker(self.name, reporter, dispatcher_wakeup, self._resolver_wakeup, limited)

@@ -18,6 +18,7 @@ from sqlalchemy_brooq.contrib.celery.revoking import Control
 from sqlalchemy_brooq.contrib.celery.routing import Routing, pool_name, queue_topic, task_topic
 from sqlalchemy_brooq.contrib.celery.running import handle_message
 from sqlalchemy_brooq.contrib.celery.sending import DURATIONS, AnySession, Sender
+from sqlalchemy_brooq.queue import queue_state
 
 
 class Celery(celery.Celery):
@@ -98,7 +99,12 @@ class Celery(celery.Celery):
             usual = self._routing.usual_queue(name)
             if usual in self._routing.queues:  # raise now what each call would raise
                 self._routing.check_job(name, {"serializer": task.serializer, "priority": task.priority})
-            self._register(task_topic(name), self._routing.serving_queue(usual), rate_limit(task))
+            rate = rate_limit(task)
+            self._register(task_topic(name), self._routing.serving_queue(usual), rate)
+            for queue in self._routing.queues if rate else ():
+                topic = self._routing.topic(name, queue)
+                self._register(topic, queue, rate)
+                queue_state(self._queue).registry.share_rate_limit(topic, task_topic(name))
         for schedule in schedules:
             if schedule.name not in self._scheduled:
                 self._queue.schedule(schedule)

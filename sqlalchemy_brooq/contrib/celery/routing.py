@@ -2,6 +2,7 @@
 
 Each task has a topic in the pool of its usual queue. Each queue has one more topic, for everything else that runs in
 its pool: calls of other tasks, the ticks of beat entries, and the reports about jobs that have ended outside a task.
+A topic has one pool and one rate, so a task with a rate limit has a topic in each queue. These share their tokens.
 """
 
 from __future__ import annotations
@@ -59,10 +60,10 @@ class Routing:
 
     def topic(self, name: str, queue: str) -> str:
         """Return the topic for a call of the task *name* in *queue*."""
-        task = internals.find_task(self._app, name)
-        # A rate limit belongs to a topic, so all calls of such a task have to share one.
-        if has_rate_limit(task) or queue == self.usual_queue(name):
+        if queue == self.usual_queue(name):
             return task_topic(name)
+        if has_rate_limit(internals.find_task(self._app, name)):
+            return task_topic(f"{queue_topic(queue)}.{name}")
         return queue_topic(queue)
 
     def priority(self, name: str, priority: int | None) -> int:

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, call_within_limits, time_limits
 from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
-from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, queue_topic, task_topic
+from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, queue_topic
 from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Sender
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED, Outcome
@@ -48,8 +48,9 @@ def handle_message(app: Any, sender: Sender, claim: brooq.Claim) -> None:
         error = NotRegistered(message.task)
         signals.task_unknown.send(sender=app, name=message.task, id=message.task_id, message=None, exc=error)
         _decide(Event.DEAD, error)
-    elif has_rate_limit(task) and claim.topic != task_topic(task.name):  # the caller did not know the task
-        claim.chain(Call(message, task_topic(task.name), claim.priority, None, _expiry(claim)).to_job())
+    elif has_rate_limit(task) and claim.topic == queue_topic(message.queue):  # the caller did not know the limit
+        topic = sender.routing.topic(task.name, message.queue)
+        claim.chain(Call(message, topic, claim.priority, None, _expiry(claim)).to_job())
     else:
         execution = Execution(task, message, claim)
         with sender.sending_to(Destination(task=execution)):

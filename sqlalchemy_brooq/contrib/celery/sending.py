@@ -77,7 +77,7 @@ class Sender:
 
     def __init__(self, queue: brooq.Queue, routing: Routing) -> None:
         self._queue = queue
-        self._routing = routing
+        self.routing = routing
         self._destination: ContextVar[Destination | None] = ContextVar("brooq_celery_destination", default=None)
 
     def engine(self) -> Engine:
@@ -115,10 +115,10 @@ class Sender:
         destination = self._destination.get() or Destination()
         # A retry never joins the session, which the exception of retry() would roll back.
         retried = destination.task if destination.task and destination.task.is_retry(headers) else None
-        if queue in self._routing.queues and self._routing.is_default_of_broker(outgoing.options.get("priority")):
+        if queue in self.routing.queues and self.routing.is_default_of_broker(outgoing.options.get("priority")):
             outgoing.options["priority"] = None
         hard, soft = headers["timelimit"]
-        if self._routing.becomes_job(name, {**outgoing.options, "time_limit": hard, "soft_time_limit": soft}):
+        if self.routing.becomes_job(name, {**outgoing.options, "time_limit": hard, "soft_time_limit": soft}):
             deliver = retried.retry if retried else partial(self._write, destination)
             outgoing.to_function(partial(self._publish, deliver, str(queue), durations))
         elif retried:
@@ -143,8 +143,8 @@ class Sender:
     ) -> None:
         properties = {name: value for name, value in options.items() if name not in _BROKER_OPTIONS}
         message = Message.encode(queue, body, headers, properties)
-        topic = self._routing.topic(message.task, queue)
-        priority = self._routing.priority(message.task, properties.get("priority"))
+        topic = self.routing.topic(message.task, queue)
+        priority = self.routing.priority(message.task, properties.get("priority"))
         start = _parse_time(durations.get("countdown"), headers["eta"])
         expires = _parse_time(durations.get("expires"), headers["expires"])
         deliver(Call(message, topic, priority, start, expires))

@@ -66,7 +66,7 @@ class LimitedTopics:
     def __init__(self, topics: Iterable[LimitedTopic] = ()) -> None:
         self._lock = threading.Lock()
         declared = list(topics)
-        self._declared = {topic.name: topic.options for topic in declared}
+        self._declared = {topic.name: topic for topic in declared}
         self._overrides: Overrides = {}
         self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
         # The latest status of each topic that has ready jobs, or None if the topic needs a check.
@@ -96,7 +96,8 @@ class LimitedTopics:
             return []
         changed = sorted(name for name in {*previous, *overrides} if previous.get(name) != overrides.get(name))
         for name in changed:
-            topic = LimitedTopic(name, override_options(self._declared[name], overrides.get(name)))
+            declared = self._declared[name]
+            topic = LimitedTopic(name, override_options(declared.options, overrides.get(name)), declared.lock_topic)
             topic.request_claim()
             with self._lock:
                 if topic.has_limits:
@@ -194,8 +195,10 @@ def _log_override(topic: str, override: Mapping[str, Any]) -> None:
 class LimitedTopic:
     """A topic with limits. Times are monotonic seconds."""
 
-    def __init__(self, name: str, options: ResolvedOptions) -> None:
+    def __init__(self, name: str, options: ResolvedOptions, lock_topic: str | None = None) -> None:
         self.name = name
+        self.lock_topic = lock_topic or name
+        """The topic whose row has the lock and the tokens."""
         self.options = options
         self.keys = None
         if has_key_limit(options):
@@ -246,7 +249,7 @@ class LimitedTopic:
         """
         self.clear_request()  # this claim also sees the outcomes that were written since it was planned
         started_at = time.monotonic()
-        lock = connection.execute(LOCK_TOPIC, {"topic_name": self.name}).one()
+        lock = connection.execute(LOCK_TOPIC, {"topic_name": self.lock_topic}).one()
         if lock.spent_until is None:
             self._lock_failures += 1
             self.request_claim(time.monotonic() + MIN_LOCK_RETRY_DELAY * random.uniform(0, self._lock_failures))  # noqa: S311
@@ -259,7 +262,7 @@ class LimitedTopic:
         want = min(want, bucket.tokens(spent_until, lock.now))
         if claimed := self.claim_jobs(connection, want, skip, write) if want else []:
             spent_until = bucket.spend(spent_until, charge_time(claimed, lock.now), len(claimed))
-            connection.execute(SPEND_TOKENS, {"topic_name": self.name, "until": spent_until})
+            connection.execute(SPEND_TOKENS, {"topic_name": self.lock_topic, "until": spent_until})
         if not bucket.tokens(spent_until, lock.now):
             self._refilled_at = started_at + bucket.refilled_at(spent_until) - lock.now
             self.request_claim()

@@ -54,6 +54,8 @@ class Handler:
     middleware: tuple[Middleware, ...] = ()
     """The middleware that matches the topic, outermost first."""
     return_type: ReturnType | None = None
+    lock_topic: str | None = None
+    """The topic whose lock and rate limit tokens this one shares, for handlers in ``contrib``."""
 
 
 class Stage(Enum):

@@ -232,7 +232,7 @@ def test_rate_limit_covers_the_calls_in_all_queues(app: Any, db: Session, run: R
     make_app().send_task("add", (1, 2), queue="mail")  # does not know the limit
 
     assert run() == ["done"] * 3
-    assert len(enqueued(db, "add")) == 2
+    assert len(enqueued(db, "celery.queue.mail.add")) == 2
     assert app._queue._state.registry.handlers["add"].options.rate_limit == "1/120s"
 
 

@@ -21,6 +21,7 @@ from sqlalchemy import Engine, func, update
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 from tests.contrib.celery.conftest import MakeApp, committed_jobs, states
 from tests.support.commands import RunningWorker, free_port, render_url
 from tests.support.processes import ROOT
@@ -86,6 +87,25 @@ def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, c
     assert states(engine)[:3] == ["done", "dead", "dead"]
     assert all(str(job.last_error).startswith("TimeLimitExceeded") for job in committed_jobs(engine)[1:3])
     assert len(failures) == 2
+
+
+def test_rate_limit_is_shared_by_the_queues_that_calls_choose(app: Any, engine: Engine, make_app: MakeApp) -> None:
+    @app.task(name="slow", rate_limit="1/h")
+    def task() -> None:
+        pass
+
+    task.apply_async(queue="mail")
+    make_app().send_task("slow", queue="mail")  # does not know the limit
+    task.delay()
+    other = app.send_task("celery.accumulate", queue="celery", countdown=0.3)
+    queue = app.register_tasks()
+    handlers = queue_state(queue).registry.handlers
+
+    assert [handlers[job.topic].options.pool for job in committed_jobs(engine)[:3]] == ["mail", "mail", "celery"]
+    with queue:
+        eventually(lambda: other.ready() and states(engine)[1] == "done")
+
+    assert sorted(job.state for job in committed_jobs(engine) if "slow" in job.topic) == ["done", "pending", "pending"]
 
 
 def test_threads_keep_their_requests_apart(app: Any, engine: Engine) -> None:
