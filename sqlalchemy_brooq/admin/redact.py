@@ -60,9 +60,9 @@ class Redactor:
 
     def __init__(self, masks: Iterable[str] = ()) -> None:
         self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in _to_list(masks))
-        if self.covers(["last_error"]) or self.covers(["errors", "error"]):
-            self._masks |= _ERROR_MASKS
         self._applied = self._masks | {(CELERY_MESSAGE,)}
+        if self.covers(["last_error"]) or self.covers(["errors", "error"]):
+            self._applied |= _ERROR_MASKS
         self._lengths = {len(mask) for mask in self._applied}
 
     def __bool__(self) -> bool:
@@ -71,11 +71,11 @@ class Redactor:
     @property
     def names(self) -> frozenset[str]:
         """The last name of each mask, casefolded. A hidden value is always in a field with one of these names."""
-        return frozenset(mask[-1] for mask in self._masks)
+        return frozenset(mask[-1] for mask in self._applied) if self._masks else frozenset()
 
     def covers(self, path: Sequence[str]) -> bool:
         """Return whether *path* may lead to or into a hidden value. A number may be a key or an array index."""
-        return any(_passes_through(path, mask) for mask in self._masks)
+        return any(_passes_through(path, mask) for mask in self._applied)
 
     def redact(self, document: RawJson, *parents: str) -> RawJson:
         """Return *document* with the masked values replaced and the rest of its text unchanged.

@@ -12,13 +12,14 @@ from celery import signals
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.beat import ENTRY, Beat
+from sqlalchemy_brooq.contrib.celery.beat import Beat
 from sqlalchemy_brooq.contrib.celery.limits import rate_limit
 from sqlalchemy_brooq.contrib.celery.revoking import Control
 from sqlalchemy_brooq.contrib.celery.routing import Routing, pool_name, queue_topic, task_topic
 from sqlalchemy_brooq.contrib.celery.running import handle_message
-from sqlalchemy_brooq.contrib.celery.sending import DURATIONS, AnySession, Sender
+from sqlalchemy_brooq.contrib.celery.sending import AS_GIVEN, AnySession, Sender
 from sqlalchemy_brooq.queue import queue_state
+from sqlalchemy_brooq.states import CELERY_MESSAGE
 
 
 class Celery(celery.Celery):
@@ -114,7 +115,7 @@ class Celery(celery.Celery):
     def send_task(self, name: str, *args: Any, **options: Any) -> Any:
         """Call the task *name*, like ``celery.Celery.send_task``. All other ways to call a task use this one."""
         self._routing.check_settings()
-        options[DURATIONS] = {option: options.get(option) for option in ("countdown", "expires")}
+        options[AS_GIVEN] = {key: options.get(key) for key in ("countdown", "expires", "argsrepr", "kwargsrepr")}
         return super().send_task(name, *args, **options)
 
     def _register(self, topic: str, queue: str, rate: str | None = None) -> None:
@@ -127,10 +128,10 @@ class Celery(celery.Celery):
 
     def _handle(self, claim: brooq.Claim) -> None:
         self.set_current()  # it is local to the thread
-        if ENTRY in claim.payload:
-            self._beat.handle_tick(claim)
-        else:
+        if CELERY_MESSAGE in claim.payload:
             handle_message(self, self._sender, claim)
+        else:
+            self._beat.handle_tick(claim)
 
     def _run_process(self) -> Iterator[None]:
         self.set_default()  # for the threads that tasks start

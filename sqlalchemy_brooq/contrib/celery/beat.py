@@ -15,7 +15,7 @@ from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_top
 from sqlalchemy_brooq.contrib.celery.sending import Destination, Sender
 from sqlalchemy_brooq.states import PRIORITIES
 
-ENTRY: Final = "beat_entry"
+_ENTRY: Final = "beat_entry"
 """The key in the payload of a tick that names its entry."""
 _CLEANUP: Final = "celery.backend_cleanup"
 _MINUTES, _HOURS, _DAYS, _MONTHS, _WEEKDAYS = 60, 24, 31, 12, 7
@@ -41,7 +41,7 @@ class Beat:
 
     def handle_tick(self, claim: brooq.Claim) -> None:
         """Call the task of an entry. Its job commits together with the end of the tick, so there is exactly one."""
-        name, tick = claim.payload[ENTRY], claim.scheduled_at or claim.created_at
+        name, tick = claim.payload[_ENTRY], claim.scheduled_at or claim.created_at
         entry = self._entries().get(name)
         if entry is None:  # it may come from a version that is still being deployed
             raise brooq.RetryLater("1m", f"this worker has no entry {name!r} in its beat_schedule")
@@ -77,7 +77,7 @@ class Beat:
         topic = queue_topic(self._routing.serving_queue(queue_of(options)))
         # A tick only enqueues the task, so it should not wait behind the other jobs of its topic.
         priority = PRIORITIES[-1]
-        return brooq.Schedule(name, topic, {ENTRY: name, "task": task}, priority=priority, **self._timing(entry))
+        return brooq.Schedule(name, topic, {_ENTRY: name, "task": task}, priority=priority, **self._timing(entry))
 
     def _timing(self, entry: Mapping[str, Any]) -> dict[str, Any]:
         """Return the keywords of `Schedule` for an entry. A subclass or a ``nowfun`` could be due at any time."""

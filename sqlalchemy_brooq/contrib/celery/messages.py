@@ -1,17 +1,24 @@
 """A Celery message as the payload of a job.
 
-Its parts are stored as JSON text, because ``jsonb`` reorders keys, rewrites some numbers and rejects NUL.
+Its parts are stored as JSON text, because ``jsonb`` reorders keys, rewrites some numbers and rejects NUL. No mask
+can match in that text, so it is always hidden. Operators see a copy of the arguments, in the form of a native task's.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import inspect
+import json
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
 from kombu import serialization
 
 from sqlalchemy_brooq.contrib.celery.internals import Request, hostname
+from sqlalchemy_brooq.errors import PayloadError
+from sqlalchemy_brooq.payload.jsonb import to_jsonb
 from sqlalchemy_brooq.states import CELERY_MESSAGE
+from sqlalchemy_brooq.util.signatures import POSITIONAL
 
 TASK_ID: Final = "celery_task_id"
 """The key in the payload by which ``revoke`` finds a job."""
@@ -19,6 +26,8 @@ STARTED: Final = "celery_started"
 """The key in ``meta`` that is true from the start of a task until the job waits for its retry."""
 REVOKED: Final = "celery_revoked"
 """The key in ``meta`` that ``revoke`` sets. A running task finishes, but does not start again."""
+_TASK: Final = "celery_task"
+_QUEUE: Final = "celery_queue"
 _CONTENT_TYPE: Final = "application/json"
 
 
@@ -33,6 +42,8 @@ class Message:
     """``[args, kwargs]`` as JSON text."""
     options: str
     """``[headers, properties, canvas]`` as JSON text. A retry replaces these."""
+    shown: dict[str, Any] = field(default_factory=dict)
+    """The arguments that operators see, by name."""
 
     @classmethod
     def encode(cls, queue: str, body: Any, headers: dict[str, Any], properties: dict[str, Any]) -> Self:
@@ -45,12 +56,25 @@ class Message:
     def from_payload(cls, payload: Any) -> Self:
         """Read the result of `to_payload`."""
         parts = payload[CELERY_MESSAGE]
-        return cls(payload["task"], payload[TASK_ID], payload["queue"], parts["arguments"], parts["options"])
+        shown = {key: value for key, value in payload.items() if key not in (_TASK, TASK_ID, _QUEUE, CELERY_MESSAGE)}
+        return cls(payload[_TASK], payload[TASK_ID], payload[_QUEUE], parts["arguments"], parts["options"], shown)
+
+    def with_shown_arguments(self, task: Any) -> Self:
+        """Return a copy that shows the arguments whose names are known. *task* is ``None`` if it is unknown here."""
+        if self.task.startswith("celery."):  # Celery's own tasks pass on the arguments of others, without names
+            return self
+        args, kwargs = json.loads(self.arguments, parse_constant=str, object_hook=_hide_signature)
+        shown = {**_name_positional(task, args, kwargs), **kwargs}
+        try:
+            to_jsonb(shown, None, "the arguments")
+        except PayloadError:
+            return self
+        return replace(self, shown=shown)
 
     def to_payload(self) -> dict[str, Any]:
         """Return the payload of a job."""
         parts = {"arguments": self.arguments, "options": self.options}
-        return {"task": self.task, TASK_ID: self.task_id, "queue": self.queue, CELERY_MESSAGE: parts}
+        return {**self.shown, _TASK: self.task, TASK_ID: self.task_id, _QUEUE: self.queue, CELERY_MESSAGE: parts}
 
     def to_request(self, *, redelivered: bool = False) -> Request:
         """Return the request that Celery's worker would build."""
@@ -74,6 +98,21 @@ class Message:
             "hostname": hostname(),
             "is_eager": False,
         }
+
+
+def _name_positional(task: Any, args: list[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+    if task is not None:
+        with suppress(TypeError, ValueError):
+            signature = inspect.signature(task.run)
+            signature.bind(*args, **kwargs)  # fails if a decorator adds an argument, which would shift the names
+            names = [name for name, parameter in signature.parameters.items() if parameter.kind in POSITIONAL]
+            return dict(zip(names, args, strict=False))
+    return {}
+
+
+def _hide_signature(value: dict[str, Any]) -> dict[str, Any]:
+    """Reduce an argument that is a Celery signature to its task, because its own arguments have no names."""
+    return {"task": value.get("task")} if "subtask_type" in value else value
 
 
 def _dumps(value: Any) -> str:

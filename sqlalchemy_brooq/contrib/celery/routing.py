@@ -47,6 +47,10 @@ class Routing:
         """Whether a broker is configured. Celery would otherwise try RabbitMQ on this host."""
         return bool(self._app.conf.broker_url or self._app.conf.broker_write_url)
 
+    def find_task(self, name: str) -> Any:
+        """Return the task *name*, or ``None`` if this process does not know it."""
+        return internals.find_task(self._app, name)
+
     def usual_queue(self, name: str) -> str | None:
         """Return the queue of a call of the task *name* that has neither options nor arguments."""
         try:
@@ -62,7 +66,7 @@ class Routing:
         """Return the topic for a call of the task *name* in *queue*."""
         if queue == self.usual_queue(name):
             return task_topic(name)
-        if has_rate_limit(internals.find_task(self._app, name)):
+        if has_rate_limit(self.find_task(name)):
             return task_topic(f"{queue_topic(queue)}.{name}")
         return queue_topic(queue)
 
@@ -107,7 +111,7 @@ class Routing:
         if serializer != "json":
             raise ConfigError([f"serializer: {name} has {serializer!r}; set it, or task_serializer, to 'json'"])
         self.priority(name, options.get("priority"))
-        task = internals.find_task(self._app, name)
+        task = self.find_task(name)
         for option in ("time_limit", "soft_time_limit"):
             if options.get(option) not in (None, getattr(task, option, None)):
                 raise ConfigError([f"{option}: cannot be set for one call; set it on the task {name}"])

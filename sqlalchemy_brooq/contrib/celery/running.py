@@ -103,6 +103,8 @@ class Execution:
         """Note the retry. It is stored after the task, where no time limit can interrupt the worker's connection."""
         if self._attempt.given_up:
             self._claim.check()  # the job has ended, and Celery must not store the state RETRY
+        if call and not self._message.shown:  # Celery does not pass argsrepr on to a retry
+            call = call._replace(message=replace(call.message, shown={}))
         self._has_retried, self._retry = True, call
 
     def _store_retry(self, call: Call, reason: BaseException | None) -> None:

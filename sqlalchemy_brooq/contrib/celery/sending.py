@@ -28,8 +28,8 @@ from sqlalchemy_brooq.queue import queue_state
 
 AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session[Any]
 
-DURATIONS: Final = "brooq_durations"
-"""The option in which ``send_task`` passes on ``countdown`` and ``expires``, which Celery turns into timestamps."""
+AS_GIVEN: Final = "brooq_as_given"
+"""The option in which ``send_task`` passes on the options that Celery converts or fills in, such as ``countdown``."""
 _BROKER_OPTIONS: Final = frozenset(
     {"exchange", "routing_key", "declare", "serializer", "compression"}
     | {"retry", "retry_policy", "timeout", "confirm_timeout"}
@@ -111,7 +111,7 @@ class Sender:
     def send(self, outgoing: internals.Outgoing) -> None:
         """Send a message as a job or to the broker, or raise `ConfigError`."""
         name, headers, queue = outgoing.name, outgoing.headers, queue_of(outgoing.options)
-        durations = outgoing.options.pop(DURATIONS, {})
+        given = outgoing.options.pop(AS_GIVEN, {})
         destination = self._destination.get() or Destination()
         # A retry never joins the session, which the exception of retry() would roll back.
         retried = destination.task if destination.task and destination.task.is_retry(headers) else None
@@ -120,7 +120,7 @@ class Sender:
         hard, soft = headers["timelimit"]
         if self.routing.becomes_job(name, {**outgoing.options, "time_limit": hard, "soft_time_limit": soft}):
             deliver = retried.retry if retried else partial(self._write, destination)
-            outgoing.to_function(partial(self._publish, deliver, str(queue), durations))
+            outgoing.to_function(partial(self._publish, deliver, str(queue), given))
         elif retried:
             outgoing.to_broker()
             retried.retry(None)
@@ -134,7 +134,7 @@ class Sender:
         self,
         deliver: Callable[[Call], None],
         queue: str,
-        durations: dict[str, Any],
+        given: dict[str, Any],
         body: Any,
         /,
         *,
@@ -143,10 +143,12 @@ class Sender:
     ) -> None:
         properties = {name: value for name, value in options.items() if name not in _BROKER_OPTIONS}
         message = Message.encode(queue, body, headers, properties)
+        if given.get("argsrepr") is None and given.get("kwargsrepr") is None:  # Celery's way to hide arguments
+            message = message.with_shown_arguments(self.routing.find_task(message.task))
         topic = self.routing.topic(message.task, queue)
         priority = self.routing.priority(message.task, properties.get("priority"))
-        start = _parse_time(durations.get("countdown"), headers["eta"])
-        expires = _parse_time(durations.get("expires"), headers["expires"])
+        start = _parse_time(given.get("countdown"), headers["eta"])
+        expires = _parse_time(given.get("expires"), headers["expires"])
         deliver(Call(message, topic, priority, start, expires))
 
     def _write(self, destination: Destination, call: Call) -> None:

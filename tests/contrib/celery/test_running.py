@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -237,20 +238,25 @@ def test_rate_limit_covers_the_calls_in_all_queues(app: Any, db: Session, run: R
 
 
 def test_dashboard_names_the_task_and_masks_its_arguments(app: Any, engine: Engine, session: Session) -> None:
-    @app.task(bind=True, name="Shop:Login")
-    def login(self: Any, name: str, password: str) -> None:
-        raise self.retry(countdown=60)
+    @app.task(bind=True, name="Shop:Login", autoretry_for=[OSError])
+    def login(self: Any, name: str, password: str, *others: Any, **options: Any) -> None:
+        raise self.retry(countdown=60, args=None if options else [password, name])
 
-    login.apply_async(["hunter1"], {"password": "hunter2"}, queue="mail")
+    link = login.s("hunter3", "hunter4")
+    login.apply_async(["ada", "hunter1", "hunter2"], {"card": {"pin": "hunter5"}, "then": link}, link=link)
+    app.send_task("unknown", ["hunter6"], {"name": "ada", "password": "hunter7", "score": float("nan")})
+    login.apply_async(["hunter", "hunter8"], argsrepr="(...)", queue="mail")
     drain(session, app.register_tasks())
     session.commit()
 
-    (job,) = committed_jobs(engine)
-    assert job.available_at > job.created_at + timedelta(seconds=59)
-    for client in ApiClient(engine), ApiClient(engine, masks=["password"]):
+    client, jobs = ApiClient(engine, masks=["payload.password", "card.pin"]), committed_jobs(engine)
+    assert jobs[0].available_at > jobs[0].created_at + timedelta(seconds=59)
+    for job, name in zip(jobs, ["Shop:Login", "unknown", "Shop:Login", "Shop:Login"], strict=True):
         for shown in client.get_page(f"/jobs/{job.id}"), str(client.get(f"jobs/{job.id}")):
-            assert "Shop:Login" in shown
+            assert name in shown
             assert "hunter" not in shown
+            assert bool(re.search(r"\bada\b", shown)) == (job in jobs[:2])
+    assert "cannot be searched" in client.get_error("jobs?payload.celery_message.arguments=guess")
 
 
 def test_flask_integration_gives_tasks_an_application_context(make_app: MakeApp, engine: Engine) -> None:
