@@ -131,7 +131,7 @@ class Execution:
         """Return whether the task was revoked before it had a job, like a later member of a chain."""
         if self._is_replay or not self._request["parent_id"]:
             return False
-        return bool(internals.stored_state(self._task.backend, self._request["id"]) == states.REVOKED)
+        return _has_state(self._task, self._message, states.REVOKED)
 
     def _mark_start(self) -> None:
         self._claim.check()
@@ -158,7 +158,7 @@ class Execution:
     def _fail(self, error: Exception) -> NoReturn:
         """Report a failure that Celery does not know of. If that fails too, the ``on_failure`` job tries again."""
         try:
-            if not _has_succeeded(self._task, self._message):
+            if not _has_state(self._task, self._message, states.SUCCESS):
                 internals.report_failure(self._task, self._request, error)
         except Exception:  # noqa: BLE001 - from the result backend, an errback or a hook
             _decide(Event.DEAD, error)
@@ -176,7 +176,7 @@ def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
     task, request, reason = app.tasks.get(message.task), message.to_request(), job.last_error or ""
     if task is None:
         internals.store_failure(app.backend, request, NotRegistered(message.task))
-    elif _has_succeeded(task, message):
+    elif _has_state(task, message, states.SUCCESS):  # only its job could not be marked as done
         return
     elif job.state is brooq.JobState.CANCELED:
         internals.report_revoked(task, request, expired=reason == JOB_EXPIRED.error)
@@ -186,9 +186,12 @@ def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
         internals.report_failure(task, request, WorkerLostError(reason))
 
 
-def _has_succeeded(task: Any, message: Message) -> bool:
-    """Return whether the task has stored its result, although its job could not be marked as done."""
-    return bool(internals.stored_state(task.backend, message.task_id) == states.SUCCESS)
+def _has_state(task: Any, message: Message, state: str) -> bool:
+    """Return whether the result backend has *state* for the task. During an outage, retry the job without limit."""
+    try:
+        return internals.stored_state(task.backend, message.task_id) == state
+    except Exception as error:  # each backend has its own classes
+        raise brooq.PreserveAttempt("the result backend is unavailable") from error
 
 
 def _cancel() -> NoReturn:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import celery
@@ -180,6 +181,22 @@ def test_revoked_member_of_a_chain_runs_only_as_a_replay(app: Any, db: Session, 
     assert run() == ["done", "canceled", "done"]
     brooq.replay(db, enqueued(db)[1].id)
     assert run() == ["done"]
+
+
+def test_outage_of_the_result_backend_delays_tasks_and_reports(app: Any, db: Session, run: Run) -> None:
+    task = app.task(add, name="add")
+    last = (task.s(1, 2) | task.s(3).set(countdown=1)).delay()
+    expired = task.apply_async((1, 2), countdown=2, expires=1)
+    run()
+
+    with patch.object(type(app.backend), "get_task_meta", side_effect=ConnectionError):
+        for _ in range(6):
+            advance(db, "1m")
+            run()
+    advance(db, "1m")
+    run()
+
+    assert (last.result, expired.state) == (6, "REVOKED")
 
 
 def test_canvas(app: Any, db: Session, run: Run) -> None:
