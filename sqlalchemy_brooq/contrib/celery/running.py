@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from celery import signals, states
 from celery.exceptions import (
@@ -35,15 +35,23 @@ from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker.execution.retry import Decided
 from sqlalchemy_brooq.worker.execution.steps import open_attempt
 
+_NEXT_JOB: Final = "celery_next_job"
+"""The key in ``meta`` with the payload of a retry that needs a new job."""
+
 
 def handle_message(app: Any, sender: Sender, claim: brooq.Claim) -> None:
     """Run the task of *claim*. If this is the ``on_failure`` job of such a job, report how that has ended."""
     message = Message.from_payload(claim.payload)
     task = app.tasks.get(message.task)
-    if HOOK_FOR in claim_state(claim).read_meta():
+    meta = claim_state(claim).read_meta()
+    if HOOK_FOR in meta:
         with sender.sending_to(Destination()):
             for job in claim.parents():
                 _report_end(app, message, job)
+    elif _NEXT_JOB in meta:  # an earlier attempt has run the task, but could not write its outcome
+        retry = Message.from_payload(meta[_NEXT_JOB])
+        request = retry.to_request()
+        claim.chain(sender.to_call(retry, request, request["properties"], {}).to_job())
     elif task is None:
         error = NotRegistered(message.task)
         signals.task_unknown.send(sender=app, name=message.task, id=message.task_id, message=None, exc=error)
@@ -110,7 +118,7 @@ class Execution:
     def _store_retry(self, call: Call, reason: BaseException | None) -> None:
         """Make this job the retry if it can be. Otherwise, enqueue a new job when this one is done."""
         if not self._is_same_job(call):
-            self._update_unless_revoked({})
+            self._update_unless_revoked({STARTED: False, _NEXT_JOB: call.message.to_payload()})
             self._claim.chain(call.to_job())
             return
         columns = {}

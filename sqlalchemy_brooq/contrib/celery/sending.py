@@ -145,11 +145,17 @@ class Sender:
         message = Message.encode(queue, body, headers, properties)
         if given.get("argsrepr") is None and given.get("kwargsrepr") is None:  # Celery's way to hide arguments
             message = message.with_shown_arguments(self.routing.find_task(message.task))
-        topic = self.routing.topic(message.task, queue)
+        deliver(self.to_call(message, headers, properties, given))
+
+    def to_call(
+        self, message: Message, headers: dict[str, Any], properties: dict[str, Any], given: dict[str, Any]
+    ) -> Call:
+        """Return *message* with the values for its job. *given* is as for `AS_GIVEN`."""
+        topic = self.routing.topic(message.task, message.queue)
         priority = self.routing.priority(message.task, properties.get("priority"))
         start = _parse_time(given.get("countdown"), headers["eta"])
         expires = _parse_time(given.get("expires"), headers["expires"])
-        deliver(Call(message, topic, priority, start, expires))
+        return Call(message, topic, priority, start, expires)
 
     def _write(self, destination: Destination, call: Call) -> None:
         job = call.to_job()
