@@ -17,7 +17,6 @@ from celery.exceptions import (
     MaxRetriesExceededError,
     NotRegistered,
     SoftTimeLimitExceeded,
-    TaskRevokedError,
     TimeLimitExceeded,
     WorkerLostError,
 )
@@ -26,8 +25,8 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, call_within_limits, time_limits
-from sqlalchemy_brooq.contrib.celery.messages import Message
-from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, queue_topic, task_topic
+from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
+from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, queue_topic
 from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Sender
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED, Outcome
@@ -36,24 +35,30 @@ from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker.execution.retry import Decided
 from sqlalchemy_brooq.worker.execution.steps import open_attempt
 
-_STARTED: Final = "celery_started"
-"""The key in ``meta`` that is true from the start of a task without ``acks_late`` until it asks for a retry."""
+_NEXT_JOB: Final = "celery_next_job"
+"""The key in ``meta`` with the payload of a retry that needs a new job."""
 
 
 def handle_message(app: Any, sender: Sender, claim: brooq.Claim) -> None:
     """Run the task of *claim*. If this is the ``on_failure`` job of such a job, report how that has ended."""
     message = Message.from_payload(claim.payload)
     task = app.tasks.get(message.task)
-    if HOOK_FOR in claim_state(claim).read_meta():
+    meta = claim_state(claim).read_meta()
+    if HOOK_FOR in meta:
         with sender.sending_to(Destination()):
             for job in claim.parents():
                 _report_end(app, message, job)
+    elif _NEXT_JOB in meta:  # an earlier attempt has run the task, but could not write its outcome
+        retry = Message.from_payload(meta[_NEXT_JOB])
+        request = retry.to_request()
+        claim.chain(sender.to_call(retry, request, request["properties"], {}).to_job())
     elif task is None:
         error = NotRegistered(message.task)
         signals.task_unknown.send(sender=app, name=message.task, id=message.task_id, message=None, exc=error)
         _decide(Event.DEAD, error)
-    elif has_rate_limit(task) and claim.topic != task_topic(task.name):  # the caller did not know the task
-        claim.chain(Call(message, task_topic(task.name), claim.priority, None, _expiry(claim)).to_job())
+    elif has_rate_limit(task) and claim.topic == queue_topic(message.queue):  # the caller did not know the limit
+        topic = sender.routing.topic(task.name, message.queue)
+        claim.chain(Call(message, topic, claim.priority, None, _expiry(claim)).to_job())
     else:
         execution = Execution(task, message, claim)
         with sender.sending_to(Destination(task=execution)):
@@ -68,7 +73,8 @@ class Execution:
         self._task = task
         self._claim = claim
         self._attempt, self._steps = open_attempt(claim)
-        self._has_started_before = bool(meta.get(_STARTED))
+        self._has_started_before = bool(meta.get(STARTED))
+        self._is_revoked = bool(meta.get(REVOKED))
         self._is_replay = "replays" in meta
         self._message = replace(message, options=meta.get(CELERY_MESSAGE, message.options))
         self._request = self._message.to_request(redelivered=claim.requeues > 0)
@@ -81,11 +87,10 @@ class Execution:
 
     def run(self) -> None:
         """Call the task, unless it must not run. Return if the job is done, and raise `Decided` otherwise."""
-        if self._has_started_before:
+        if self._has_started_before and not self._task.acks_late:
             self._fail(WorkerLostError("the worker was lost while the task ran; only acks_late would run it again"))
-        if self._was_revoked_in_advance():
-            internals.report_revoked(self._task, self._request, expired=False)
-            self._end_reported(Event.CANCELED, TaskRevokedError("revoked"))
+        if self._is_revoked or self._was_revoked_in_advance():
+            _cancel()
         internals.report_received(self._task, self._request)
         self._mark_start()
         trace = self._trace()
@@ -95,7 +100,7 @@ class Execution:
             return
         if not trace.is_reported:
             self._fail(trace.error)
-        self._end_reported(Event.DEAD, trace.error)
+        self._end_reported(trace.error)
 
     def is_retry(self, headers: dict[str, Any]) -> bool:
         """Return whether a message with *headers* is the first retry that this attempt asks for."""
@@ -106,18 +111,25 @@ class Execution:
         """Note the retry. It is stored after the task, where no time limit can interrupt the worker's connection."""
         if self._attempt.given_up:
             self._claim.check()  # the job has ended, and Celery must not store the state RETRY
+        if call and not self._message.shown:  # Celery does not pass argsrepr on to a retry
+            call = call._replace(message=replace(call.message, shown={}))
         self._has_retried, self._retry = True, call
 
     def _store_retry(self, call: Call, reason: BaseException | None) -> None:
         """Make this job the retry if it can be. Otherwise, enqueue a new job when this one is done."""
         if not self._is_same_job(call):
+            self._update_unless_revoked({STARTED: False, _NEXT_JOB: call.message.to_payload()})
             self._claim.chain(call.to_job())
             return
         columns = {}
         if call.message.to_request()["expires"] != self._request["expires"]:
             columns["expires_at"] = _timestamp(call.expires)
-        self._steps.update_job({_STARTED: False, CELERY_MESSAGE: call.message.options}, **columns)
+        self._update_unless_revoked({STARTED: False, CELERY_MESSAGE: call.message.options}, **columns)
         _decide(Event.FAILED, reason, _time_until(call.start or timedelta(0)))
+
+    def _update_unless_revoked(self, meta: dict[str, Any], **columns: Any) -> None:
+        if self._steps.update_job(meta, **columns).get(REVOKED):
+            _cancel()
 
     def _is_same_job(self, call: Call) -> bool:
         mine, other = self._message, call.message
@@ -127,12 +139,12 @@ class Execution:
         """Return whether the task was revoked before it had a job, like a later member of a chain."""
         if self._is_replay or not self._request["parent_id"]:
             return False
-        return bool(internals.stored_state(self._task.backend, self._request["id"]) == states.REVOKED)
+        return _has_state(self._task, self._message, states.REVOKED)
 
     def _mark_start(self) -> None:
         self._claim.check()
-        if self._is_replay or not self._task.acks_late:  # the original of a replay may have removed its on_failure
-            self._steps.update_job({_STARTED: not self._task.acks_late}, on_failure=queue_topic(self._message.queue))
+        # The original of a replay may have removed its on_failure.
+        self._steps.update_job({STARTED: True}, on_failure=queue_topic(self._message.queue))
 
     def _trace(self) -> internals.Trace:
         error: Exception
@@ -154,17 +166,17 @@ class Execution:
     def _fail(self, error: Exception) -> NoReturn:
         """Report a failure that Celery does not know of. If that fails too, the ``on_failure`` job tries again."""
         try:
-            if not _has_succeeded(self._task, self._message):
+            if not _has_state(self._task, self._message, states.SUCCESS):
                 internals.report_failure(self._task, self._request, error)
         except Exception:  # noqa: BLE001 - from the result backend, an errback or a hook
             _decide(Event.DEAD, error)
-        self._end_reported(Event.DEAD, error)
+        self._end_reported(error)
 
-    def _end_reported(self, event: Event, error: Exception) -> NoReturn:
-        """End the job without its ``on_failure`` job, which would report it a second time."""
+    def _end_reported(self, error: Exception) -> NoReturn:
+        """Make the job dead without its ``on_failure`` job, which would report it a second time."""
         with suppress(Exception):  # that is better than running the task again
             self._steps.update_job({}, on_failure=None)
-        _decide(event, error)
+        _decide(Event.DEAD, error)
 
 
 def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
@@ -172,7 +184,7 @@ def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
     task, request, reason = app.tasks.get(message.task), message.to_request(), job.last_error or ""
     if task is None:
         internals.store_failure(app.backend, request, NotRegistered(message.task))
-    elif _has_succeeded(task, message):
+    elif _has_state(task, message, states.SUCCESS):  # only its job could not be marked as done
         return
     elif job.state is brooq.JobState.CANCELED:
         internals.report_revoked(task, request, expired=reason == JOB_EXPIRED.error)
@@ -182,9 +194,17 @@ def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
         internals.report_failure(task, request, WorkerLostError(reason))
 
 
-def _has_succeeded(task: Any, message: Message) -> bool:
-    """Return whether the task has stored its result, although its job could not be marked as done."""
-    return bool(internals.stored_state(task.backend, message.task_id) == states.SUCCESS)
+def _has_state(task: Any, message: Message, state: str) -> bool:
+    """Return whether the result backend has *state* for the task. During an outage, retry the job without limit."""
+    try:
+        return internals.stored_state(task.backend, message.task_id) == state
+    except Exception as error:  # each backend has its own classes
+        raise brooq.PreserveAttempt("the result backend is unavailable") from error
+
+
+def _cancel() -> NoReturn:
+    """End the job of a revoked task. Its ``on_failure`` job tells Celery."""
+    raise brooq.CancelJob("revoked")
 
 
 def _decide(event: Event, error: BaseException | None, delay: timedelta | None = None) -> NoReturn:

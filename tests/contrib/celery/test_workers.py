@@ -17,10 +17,11 @@ import celery
 import pytest
 from celery import signals
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
-from sqlalchemy import Engine, func, update
+from sqlalchemy import Engine, event, func, update
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 from tests.contrib.celery.conftest import MakeApp, committed_jobs, states
 from tests.support.commands import RunningWorker, free_port, render_url
 from tests.support.processes import ROOT
@@ -88,6 +89,25 @@ def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, c
     assert len(failures) == 2
 
 
+def test_rate_limit_is_shared_by_the_queues_that_calls_choose(app: Any, engine: Engine, make_app: MakeApp) -> None:
+    @app.task(name="slow", rate_limit="1/h")
+    def task() -> None:
+        pass
+
+    task.apply_async(queue="mail")
+    make_app().send_task("slow", queue="mail")  # does not know the limit
+    task.delay()
+    other = app.send_task("celery.accumulate", queue="celery", countdown=0.3)
+    queue = app.register_tasks()
+    handlers = queue_state(queue).registry.handlers
+
+    assert [handlers[job.topic].options.pool for job in committed_jobs(engine)[:3]] == ["mail", "mail", "celery"]
+    with queue:
+        eventually(lambda: other.ready() and states(engine)[1] == "done")
+
+    assert sorted(job.state for job in committed_jobs(engine) if "slow" in job.topic) == ["done", "pending", "pending"]
+
+
 def test_threads_keep_their_requests_apart(app: Any, engine: Engine) -> None:
     barrier = threading.Barrier(4, timeout=WAIT_TIMEOUT)
 
@@ -103,7 +123,25 @@ def test_threads_keep_their_requests_apart(app: Any, engine: Engine) -> None:
     assert [result.result for result in results] == [[result.id, "shop"] for result in results]
 
 
-@pytest.mark.parametrize("ending", ["revoke", "lease"])
+@pytest.mark.parametrize("retry", [None, {}, {"args": [1]}], ids=str)
+def test_revoked_task_finishes_but_does_not_retry(app: Any, engine: Engine, retry: Any) -> None:
+    calls = []
+
+    @app.task(bind=True, acks_late=retry is None)
+    def task(self: Any, *args: Any) -> None:
+        calls.append(args)
+        app.control.revoke(self.request.id)
+        if retry is not None:
+            raise self.retry(countdown=0, **retry)
+
+    result = task.delay()
+    with app.register_tasks():
+        eventually(lambda: states(engine) == (["done"] if retry is None else ["canceled", "done"]))
+
+    assert (len(calls), result.state) == (1, "SUCCESS" if retry is None else "REVOKED")
+
+
+@pytest.mark.parametrize("ending", ["cancel", "lease"])
 def test_task_that_has_lost_its_job_neither_repeats_nor_retries(app: Any, engine: Engine, ending: str) -> None:
     claims, release = [], threading.Event()
 
@@ -116,15 +154,45 @@ def test_task_that_has_lost_its_job_neither_repeats_nor_retries(app: Any, engine
     result = task.delay()
     with app.register_tasks() as queue:
         eventually(lambda: claims)
-        result.revoke() if ending == "revoke" else expire_leases(engine)
+        if ending == "cancel":
+            with queue.begin() as session:
+                brooq.cancel(session, claims[0].id)
+        else:
+            expire_leases(engine)
         eventually(result.ready)
         queue._state.worker.check_leases()
         eventually(lambda: claims[0].interrupted)
         release.set()
 
     stored = app.AsyncResult(result.id)
-    assert (len(claims), states(engine)[0]) == (1, "canceled" if ending == "revoke" else "dead")
-    assert stored.state == "REVOKED" if ending == "revoke" else isinstance(stored.result, WorkerLostError)
+    assert (len(claims), states(engine)[0]) == (1, "canceled" if ending == "cancel" else "dead")
+    assert stored.state == "REVOKED" if ending == "cancel" else isinstance(stored.result, WorkerLostError)
+
+
+def test_changed_retry_survives_a_failed_outcome(make_app: MakeApp, make_queue: MakeQueue, engine: Engine) -> None:
+    app = make_app(make_queue(engine, backoff_base="1ms"))
+    calls: list[str] = []
+
+    def fail_once(*_: Any) -> None:
+        if calls == ["first"]:
+            calls.append("outage")
+            raise OSError("the database is down")
+
+    @app.task(bind=True)
+    def task(self: Any, name: str) -> None:
+        calls.append(name)
+        if name == "first":
+            raise self.retry(["second"], queue="mail", countdown=0)
+
+    task.delay("first")
+    event.listen(Session, "before_commit", fail_once)
+    try:
+        with app.register_tasks():
+            eventually(all_settled(engine))
+    finally:
+        event.remove(Session, "before_commit", fail_once)
+
+    assert (calls, states(engine)) == (["first", "outage", "second"], ["done", "done"])
 
 
 def test_kill_repeats_only_tasks_with_acks_late(app: Any, engine: Engine, tmp_path: Path, start: Any) -> None:
