@@ -20,7 +20,9 @@ MINUTES: Final = 60
 RECENT_MINUTES: Final = 10
 """The period over which rates are averaged."""
 STEADY_SHARE: Final = 0.05
-"""Rates that differ by no more than this share count as equal."""
+"""Counts that differ by no more than this share, or by one job, count as equal."""
+STALLED_SECONDS: Final = 60
+"""The latency from which a topic that finishes no jobs is stalled."""
 
 
 @dataclass(frozen=True)
@@ -50,22 +52,27 @@ class Backlog:
 
     Attributes:
         enqueued, finished: Jobs in each of the `minutes`.
-        enqueue_rate, finish_rate: Jobs per minute in the last `RECENT_MINUTES`.
+        recently_enqueued, recently_finished: Jobs in the last `RECENT_MINUTES`.
+        enqueue_rate, finish_rate: Jobs per minute in that period.
         moving: The ready jobs of the topics that are finishing jobs.
         time_left: When the slowest of those topics will have finished the jobs that are ready now.
-        stalled: The ready jobs of the other topics, by topic.
+        stalled: The ready jobs of the topics that are stopped, or late without finishing any, by topic.
+        unestimated: The other ready jobs, such as a backfill between two batches.
     """
 
     def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview]) -> None:
         self.minutes = traffic.throughput.bucket_starts
         self.enqueued = _add_up(traffic.enqueued, topics)
         self.finished = _add_up(traffic.finished, topics)
+        self.recently_enqueued = sum(self.enqueued[-RECENT_MINUTES:])
+        self.recently_finished = sum(self.finished[-RECENT_MINUTES:])
         self.enqueue_rate = traffic.per_minute(self.enqueued[-RECENT_MINUTES:])
         self.finish_rate = traffic.per_minute(self.finished[-RECENT_MINUTES:])
         self.is_estimated = traffic.is_estimated
         self.is_known = all(topic.ready is not None for topic in topics)
-        self.has_held_keys = any(topic.ready and topic.held_keys for topic in topics)
+        self.has_held_keys = False
         self.moving = 0
+        self.unestimated = 0
         self.time_left = timedelta(0)
         self.stalled: dict[str, int] = {}
         for topic in topics:
@@ -74,15 +81,18 @@ class Backlog:
             if speed := _current_speed(traffic, topic):
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
-            else:
+                self.has_held_keys |= bool(topic.held_keys)
+            elif _is_stopped(topic) or (topic.oldest_ready_seconds or 0) >= STALLED_SECONDS:
                 self.stalled[topic.topic] = topic.ready
+            else:
+                self.unestimated += topic.ready
 
     @property
     def trend(self) -> Literal["empty", "growing", "shrinking", "steady"]:
         """How the backlog changes. Without ready jobs, a surplus of new jobs is only scheduled for later."""
-        if self.is_known and not self.moving and not self.stalled:
+        if self.is_known and not (self.moving or self.stalled or self.unestimated):
             return "empty"
-        if abs(self.enqueue_rate - self.finish_rate) <= STEADY_SHARE * self.finish_rate:
+        if abs(self.recently_enqueued - self.recently_finished) <= max(STEADY_SHARE * self.recently_finished, 1):
             return "steady"
         return "growing" if self.enqueue_rate > self.finish_rate else "shrinking"
 
@@ -109,11 +119,17 @@ def _add_up(counts: Mapping[str, Sequence[int]], topics: Sequence[TopicOverview]
     return [sum(series[minute] for series in selected) for minute in range(MINUTES)]
 
 
+def _is_stopped(topic: TopicOverview) -> bool:
+    return bool(topic.paused or topic.held or topic.unserved)
+
+
 def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:
     """Return how many jobs of *topic* finish per minute; zero if it has stopped."""
     recent = traffic.finished.get(topic.topic, [])[-RECENT_MINUTES:]
-    if topic.paused or topic.held or topic.unserved or not any(recent):
+    if _is_stopped(topic) or not any(recent):
         return 0
+    if topic.held_keys and not any(recent[-2:]):
+        return 0  # the other keys have finished, so their speed says nothing about the jobs that are left
     # The idle minutes before a burst say nothing about its speed.
     first = next(index for index, count in enumerate(recent) if count)
     return traffic.per_minute(recent[first:])

@@ -323,6 +323,15 @@ def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
     assert "Shrinking" in api.get_page("/topic?name=u")
 
 
+def test_only_stuck_jobs_are_called_not_moving(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine, topics=["backfill", "stuck"])
+    insert_jobs(engine, "pending", topic="backfill", created_at="now()", available_at="now()")
+    insert_jobs(engine, "pending", topic="stuck", count=2, available_at="now() - interval '5 min'")
+
+    assert "Steady No estimate yet for 1 ready job." in plain(api.get_page("/topic?name=backfill"))
+    assert "2 ready jobs are not moving, in stuck." in plain(api.get_page("/"))
+
+
 def test_large_day_is_estimated_except_for_dead_jobs(
     engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
