@@ -126,10 +126,10 @@
     if (checkbox) checkbox.closest("label").hidden = false;
   }
 
-  /* On a narrow screen, the current node of a graph or the current tab may be out of view. */
+  /* On a narrow screen, the current node of a graph or the current tab may be out of view. Of "failed or dead", show the last. */
   function scrollToCurrent() {
     for (const container of document.querySelectorAll(".graph, .tabs")) {
-      const current = container.querySelector("[aria-current]")?.getBoundingClientRect();
+      const current = [...container.querySelectorAll("[aria-current]")].at(-1)?.getBoundingClientRect();
       const visible = container.getBoundingClientRect();
       if (!current) continue;
       if (current.right > visible.right) container.scrollLeft = current.left - visible.left - (visible.width - current.width) / 2;

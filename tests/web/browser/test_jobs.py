@@ -71,6 +71,7 @@ def test_replay_selected_jobs(engine: Engine, serve: Serve, open_page: OpenPage)
     page.check(f"#select-{jobs[0]}")
     page.check(f"#select-{jobs[2]}")
     expect(page.locator("#live-status")).to_have_text("Paused while jobs are selected")
+    expect(page.locator("#cancel-selected")).to_be_hidden()
 
     page.click("#replay-selected")
     expect(page.get_by_role("heading", level=1)).to_have_text("Replay 2 jobs?")
