@@ -122,11 +122,11 @@ def _split_lifetime(job: JobView) -> Iterator[Segment]:
     end = job.updated_at if job.state in TERMINAL else job.as_of
     if job.claimed_at is None:
         ready_at = min(max(job.available_at, job.created_at), end)
-        yield Segment("scheduled", "blocked" if job.is_blocked else "scheduled", ready_at - job.created_at)
+        yield Segment("scheduled", "blocked" if job.is_blocked else "not yet ready", ready_at - job.created_at)
         yield Segment("waiting", "waiting", end - ready_at)
         return
     if job.state not in CLAIMABLE and job.waited is not None:
-        label = "scheduled" if job.attempts <= 1 and not job.requeues else "earlier attempts"
+        label = "not yet ready" if job.attempts <= 1 and not job.requeues else "earlier attempts"
         yield Segment("scheduled", label, job.available_at - job.created_at)
         yield Segment("waiting", "waiting", job.waited)
     else:
