@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 from typing import Any, Final
@@ -17,6 +18,7 @@ from uuid import UUID
 from flask import Blueprint, current_app, g, redirect, render_template, request, url_for
 from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
+from sqlalchemy import QueuePool
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import backlog, stats
@@ -425,8 +427,12 @@ def _schedules_context() -> dict[str, Any]:
 
 def _with_failures(topic: str | None, get_context: _GetContext) -> dict[str, Any]:
     """Add the failures to a page's context. They take the longest, so they run beside the rest, as in a refresh."""
-    with ThreadPoolExecutor(1, "brooq-web-failures") as pool:
-        failures = pool.submit(_catch_timeout, current_backend().list_failures, topic)
+    backend = current_backend()
+    if not isinstance(backend.engine.pool, QueuePool):  # the pools of tests give all threads the same connection
+        return get_context() | {"failures": _catch_timeout(backend.list_failures, topic)}
+    with ThreadPoolExecutor(1, "brooq-web-failures") as executor:
+        # The application's listeners on the engine may need the context of the request.
+        failures = executor.submit(copy_context().run, _catch_timeout, backend.list_failures, topic)
         return get_context() | {"failures": failures.result()}
 
 

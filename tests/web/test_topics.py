@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import html
 import re
+import threading
 from datetime import timedelta
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from sqlalchemy import Engine
+from flask import has_request_context
+from sqlalchemy import Engine, StaticPool, create_engine, event
 from werkzeug.test import TestResponse
 
 import sqlalchemy_brooq as brooq
@@ -293,6 +295,29 @@ def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
         "b-failing failing 1 dead",
         "a-fine",
     ]
+
+
+def test_listeners_of_the_engine_run_in_the_request_context(engine: Engine, api: ApiClient) -> None:
+    in_request: set[bool] = set()
+    event.listen(engine, "begin", lambda _: in_request.add(has_request_context()))
+
+    for path in ("/", PAGE):
+        api.get_page(path)
+
+    assert in_request == {True}
+
+
+def test_shared_connection_is_used_by_one_thread(engine: Engine) -> None:
+    shared = create_engine(engine.url, poolclass=StaticPool)
+    threads: set[int] = set()
+    event.listen(shared, "begin", lambda _: threads.add(threading.get_ident()))
+
+    try:
+        ApiClient(shared).get_page("/")
+    finally:
+        shared.dispose()
+
+    assert threads == {threading.get_ident()}
 
 
 def test_worst_topic_comes_first(engine: Engine, api: ApiClient) -> None:
