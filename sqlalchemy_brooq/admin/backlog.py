@@ -19,6 +19,8 @@ MINUTE: Final = timedelta(minutes=1)
 MINUTES: Final = 60
 RECENT_MINUTES: Final = 10
 """The period over which rates are averaged."""
+LATE_SECONDS: Final = 60
+"""The latency from which a topic is late."""
 STEADY_SHARE: Final = 0.05
 """Rates that differ by no more than this share count as equal."""
 
@@ -53,7 +55,8 @@ class Backlog:
         enqueue_rate, finish_rate: Jobs per minute in the last `RECENT_MINUTES`.
         moving: The ready jobs of the topics that are finishing jobs.
         time_left: When the slowest of those topics will have finished the jobs that are ready now.
-        stalled: The ready jobs of the other topics, by topic.
+        stalled: The ready jobs of the topics that are stopped, or late and not finishing jobs, by topic. Other topics
+            may be about to finish their first job, or be running a backfill.
     """
 
     def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview]) -> None:
@@ -63,7 +66,7 @@ class Backlog:
         self.enqueue_rate = traffic.per_minute(self.enqueued[-RECENT_MINUTES:])
         self.finish_rate = traffic.per_minute(self.finished[-RECENT_MINUTES:])
         self.is_estimated = traffic.is_estimated
-        self.is_known = all(topic.ready is not None for topic in topics)
+        self.is_empty = all(topic.ready == 0 for topic in topics)
         self.has_held_keys = any(topic.ready and topic.held_keys for topic in topics)
         self.moving = 0
         self.time_left = timedelta(0)
@@ -74,13 +77,13 @@ class Backlog:
             if speed := _current_speed(traffic, topic):
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
-            else:
+            elif _is_stopped(topic) or (topic.oldest_ready_seconds or 0) >= LATE_SECONDS:
                 self.stalled[topic.topic] = topic.ready
 
     @property
     def trend(self) -> Literal["empty", "growing", "shrinking", "steady"]:
         """How the backlog changes. Without ready jobs, a surplus of new jobs is only scheduled for later."""
-        if self.is_known and not self.moving and not self.stalled:
+        if self.is_empty:
             return "empty"
         if abs(self.enqueue_rate - self.finish_rate) <= STEADY_SHARE * self.finish_rate:
             return "steady"
@@ -109,10 +112,14 @@ def _add_up(counts: Mapping[str, Sequence[int]], topics: Sequence[TopicOverview]
     return [sum(series[minute] for series in selected) for minute in range(MINUTES)]
 
 
+def _is_stopped(topic: TopicOverview) -> bool:
+    return bool(topic.paused or topic.held or topic.unserved)
+
+
 def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:
     """Return how many jobs of *topic* finish per minute; zero if it has stopped."""
     recent = traffic.finished.get(topic.topic, [])[-RECENT_MINUTES:]
-    if topic.paused or topic.held or topic.unserved or not any(recent):
+    if _is_stopped(topic) or not any(recent):
         return 0
     # The idle minutes before a burst say nothing about its speed.
     first = next(index for index, count in enumerate(recent) if count)

@@ -9,12 +9,11 @@ from typing import Any, Final, Literal, NamedTuple
 from flask import url_for
 from werkzeug.datastructures import MultiDict
 
+from sqlalchemy_brooq.admin.backlog import LATE_SECONDS
 from sqlalchemy_brooq.admin.stats import TopicOverview
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.web.formatting import format_duration
 
-LATE_SECONDS: Final = 60
-"""The latency from which a topic is late."""
 SERIOUS_FAILURES: Final = 10
 SERIOUS_FAILURE_SHARE: Final = 0.1
 """A topic is in danger if at least that many jobs, and this share of those of the last hour, are failed or dead."""

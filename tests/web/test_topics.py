@@ -348,6 +348,18 @@ def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
     assert "Shrinking" in api.get_page("/topic?name=u")
 
 
+def test_jobs_that_have_just_become_ready_are_not_stalled(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine, topics=["t", "late"])
+    insert_jobs(engine, "pending", available_at="now()")
+    insert_jobs(engine, "pending", topic="late", available_at="now() - interval '2 min'")
+
+    page = plain(api.get_page(PAGE))
+
+    assert "not moving" not in page
+    assert "No job is waiting" not in page
+    assert "1 ready job is not moving, in late" in plain(api.get_page("/"))
+
+
 def test_large_day_is_estimated_except_for_dead_jobs(
     engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
