@@ -56,9 +56,7 @@ class TopicRow:
         self.latency = counts.oldest_ready_seconds
         self.processing = counts.in_flight
         self.awaiting_message = counts.awaiting_message
-        self.scheduled = counts.scheduled
-        if self.scheduled:
-            self.scheduled -= (counts.failed_scheduled or 0) + (counts.awaiting_message or 0)
+        self.scheduled = counts.scheduled and counts.scheduled - (counts.failed_scheduled or 0)
         self.blocked = counts.blocked
         self.failed = counts.failed
         self.done_hour, self.dead_hour = hour.get("done"), hour.get("dead")

@@ -206,8 +206,10 @@ def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.Monk
 
     assert "waiting for the message <b>approval</b>" in client.get_page("/jobs")
     assert "1 waiting for a message" in client.get_page("/")
-    for waiting, job_id in {"ready": ready, "scheduled": scheduled, "blocked": blocked, "message": message}.items():
-        assert listed(client.get_page(f"/jobs?waiting={waiting}")) == {job_id}
+    expected = {"ready": {ready}, "scheduled": {scheduled, message}, "blocked": {blocked}, "message": {message}}
+    for waiting, job_ids in expected.items():
+        assert listed(client.get_page(f"/jobs?waiting={waiting}")) == job_ids
+    assert client.get("topic?name=t")["counts"]["scheduled"] == len(client.list_ids("waiting=scheduled"))
     assert client.list_ids("waiting=ready&state=done&state=dead") == []
     assert client.list_ids("waiting=ready&ended_since=1d") == []
     insert(engine, state="processing")

@@ -58,7 +58,10 @@ Conditions: TypeAlias = Sequence[ColumnElement[bool]]
 TimeBound: TypeAlias = datetime | timedelta
 """An aware timestamp, or an age measured on the database clock."""
 Waiting: TypeAlias = Literal["ready", "scheduled", "blocked", "message"]
-"""What a ``pending`` or ``failed`` job waits for: a worker, its time, its parents or a message."""
+"""What a ``pending`` or ``failed`` job waits for: a worker, its time, its parents or a message.
+
+A job that waits for a message is also scheduled, for the end of its wait.
+"""
 Order: TypeAlias = Literal["newest", "oldest"]
 
 PRIVATE_FIELDS: Final[Mapping[str, str]] = {
@@ -131,7 +134,7 @@ def match_waiting(waiting: Waiting) -> ColumnElement[bool]:
         return is_due
     if waiting == "message":
         return and_(~is_due, JOB.c.receiving.is_not(None))
-    return and_(~is_due, JOB.c.waits_for.is_(None), JOB.c.receiving.is_(None))
+    return and_(~is_due, JOB.c.waits_for.is_(None))
 
 
 def match_range(name: str, since: TimeBound | None, until: TimeBound | None, now: datetime | None) -> Conditions:
