@@ -110,8 +110,8 @@ class JobQuery:
 
     @property
     def is_expensive(self) -> bool:
-        """Whether the query may have to read the whole table, or every payload of its period."""
-        return self.search is not None or self.any_time
+        """Whether the query may have to read the whole table, or to parse every payload or error of its period."""
+        return self.search is not None or self.error_group is not None or self.any_time
 
     @property
     def possible_states(self) -> frozenset[JobState]:

@@ -78,7 +78,8 @@ def create_app(
         title: The site name in the page header.
         schema: The schema of the job table. By default, ``set_schema`` or the ``search_path`` decides.
         statement_timeout: The timeout of each SQL statement: a ``timedelta``, or a string such as ``"500ms"``. Values
-            whose query times out are shown as unknown. A search for text, or of any time, may take ten times as long.
+            whose query times out are shown as unknown. A search for text or of any time, and a query for groups of
+            failures, may take ten times as long.
 
     Raises:
         ConfigError: A token is too short, both tokens are equal, or a mask, a link or *statement_timeout* is

@@ -49,7 +49,7 @@ MAX_DISPLAYED_BYTES: Final = 100_000
 CLIENT_TIMEOUT_MARGIN: Final = timedelta(seconds=10)
 """How far a transaction may exceed the statement timeout before its connection is aborted."""
 SEARCH_TIMEOUT_FACTOR: Final = 10
-"""How much longer than the statement timeout an expensive search may take. Unlike the rest, it is not refreshed."""
+"""How much longer than the statement timeout an expensive search, or the grouping of failures, may take."""
 CACHE_TTL: Final = timedelta(seconds=1)
 MAX_CACHE_TTL: Final = timedelta(minutes=1)
 MAX_TIMEOUT_TTL: Final = timedelta(seconds=10)
@@ -147,7 +147,9 @@ class Backend:
 
     def list_failures(self, topic: str | None = None) -> list[stats.FailureGroup]:
         """Return the recent failures by topic and message (cached)."""
-        return self._cached(self.get_max_age().day, stats.failure_groups, self._redactor, topic, self._find_dead())
+        arguments = self._redactor, topic, self._find_dead()
+        timeout = self._timeout * SEARCH_TIMEOUT_FACTOR  # masking the IDs in 10 MB of errors takes about a second
+        return self._cached(self.get_max_age().day, stats.failure_groups, *arguments, timeout=timeout)
 
     def list_invalid_schedules(self) -> list[str]:
         """Return the names of the schedules that cannot fire (cached)."""
@@ -411,15 +413,17 @@ class Backend:
         with _translate_errors():
             return function(self._transaction, *args, timeout=self._timeout, **kwargs)
 
-    def _query_by_index(self, function: Callable[..., _T], *args: object, **kwargs: object) -> _T:
+    def _query_by_index(self, function: Callable[..., _T], *args: object, **kwargs: Any) -> _T:
+        timeout = kwargs.pop("timeout", self._timeout)
+
         @contextmanager
         def transaction() -> Iterator[Connection]:
-            with self._transaction() as connection:
+            with self._transaction(timeout) as connection:
                 connection.execute(prefer_indexes())
                 yield connection
 
         with _translate_errors():
-            return function(transaction, *args, timeout=self._timeout, **kwargs)
+            return function(transaction, *args, timeout=timeout, **kwargs)
 
     @contextmanager
     def _transaction(self, timeout: timedelta | None = None) -> Iterator[Connection]:

@@ -11,12 +11,15 @@ from urllib.parse import urlencode
 
 import pytest
 from flask import has_request_context
-from sqlalchemy import Engine, StaticPool, create_engine, event
+from sqlalchemy import Engine, StaticPool, create_engine, event, func, select
 from werkzeug.test import TestResponse
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import durations, stats
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.web import Role, auth, create_app
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke_json
@@ -271,6 +274,21 @@ def test_link_of_a_group_matches_exactly_its_jobs(engine: Engine, api: ApiClient
     assert len(invoke_json(engine.url, "jobs", "--error-group", group["error_group"])) == group["dead"] == 2
     body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 2}
     assert api.post("jobs/replay", body)["changed"] == 2
+
+
+def test_failure_groups_may_exceed_the_statement_timeout(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    def slow_group(error: Any = JOB.c.last_error) -> Any:
+        return func.concat(func.left(error, 1), select(func.pg_sleep(0.55)).scalar_subquery())
+
+    for module in (jobs_sql, stats_sql):
+        monkeypatch.setattr(module, "error_group", slow_group)
+    insert_jobs(engine, "dead", last_error="'E: thousands of long messages'")
+    api = ApiClient(engine, statement_timeout="500ms")
+
+    (group,) = api.get("failures")["failures"]
+    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 1}
+
+    assert api.post("jobs/replay", body)["changed"] == 1
 
 
 # The overview
