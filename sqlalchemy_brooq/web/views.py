@@ -467,11 +467,10 @@ def _list_context() -> dict[str, Any]:
 
 
 def _is_cheap(query: JobQuery) -> bool:
-    """Return whether a list may be refreshed. With a filter, it may have to read all finished jobs of its period."""
+    """Return whether a list may be refreshed. With a filter, it may have to read all waiting or recent jobs."""
     if query.is_expensive:
         return False
-    reads_history = query != JobQuery() and query.possible_states & TERMINAL
-    return not reads_history or current_backend().get_max_age().day <= _LIST_INTERVAL
+    return query == JobQuery() or current_backend().get_max_age().day <= _LIST_INTERVAL
 
 
 def _first_error(page: object) -> str | None:

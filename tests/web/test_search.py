@@ -13,6 +13,7 @@ import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.web import backend
 from sqlalchemy_brooq.web.backend import Backend
 from tests.support.incident import insert_child, insert_worker
 from tests.support.queues import count_by_state
@@ -243,3 +244,12 @@ def test_chip_removes_only_its_filter(engine: Engine) -> None:
         ("topic", "/jobs?path=a&value=1&order=oldest"),
         ("path", "/jobs?topic=t&order=oldest"),
     ]
+
+
+def test_filtered_lists_of_a_large_backlog_are_not_refreshed(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "JOBS_PER_CACHED_SECOND", 1)
+    insert_jobs(engine, "pending", count=10)
+    client = ApiClient(engine)
+
+    assert 'hx-get="/jobs/part' in client.get_page("/jobs")
+    assert 'hx-get="/jobs/part' not in client.get_page("/jobs?state=pending&order=oldest")
