@@ -379,6 +379,8 @@ def _tabs_context(page: object = None) -> dict[str, Any]:
         # The page has all matches, so a slow search need not run twice.
         found = Counter(job.state for job in page.jobs)
         counts = {state: found[state] for state in JobState if state in query.possible_states}
+    elif query.search and max_age.day > _LIST_INTERVAL:
+        counts = QueryTimeout("the search would take twice as long")
     else:
         counts = _catch_timeout(backend.count_states, query)
     return {

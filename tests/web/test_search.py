@@ -10,7 +10,7 @@ from urllib.parse import quote
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, event
 
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.web import backend
@@ -253,3 +253,16 @@ def test_filtered_lists_of_a_large_backlog_are_not_refreshed(engine: Engine, mon
 
     assert 'hx-get="/jobs/part' in client.get_page("/jobs")
     assert 'hx-get="/jobs/part' not in client.get_page("/jobs?state=pending&order=oldest")
+
+
+def test_search_in_a_large_table_runs_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "JOBS_PER_CACHED_SECOND", 1)
+    insert_jobs(engine, "dead", count=10, last_error="'E: declined'")
+    statements: list[str] = []
+    event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+
+    page = ApiClient(engine).get_page("/jobs?q=declined&state=dead")
+
+    assert len(listed(page)) == 10
+    assert sum("jsonb_path_exists" in statement for statement in statements) == 1
+    assert "were not counted, because" in page
