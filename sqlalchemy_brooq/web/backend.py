@@ -27,7 +27,7 @@ from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
 from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, server_message
-from sqlalchemy_brooq.db.sql.common import prefer_indexes
+from sqlalchemy_brooq.db.sql.common import tune_planner
 from sqlalchemy_brooq.db.sql.jobs import Order
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
@@ -56,6 +56,8 @@ MAX_TIMEOUT_TTL: Final = timedelta(seconds=10)
 """How long a query is not repeated after it has timed out."""
 JOBS_PER_CACHED_SECOND: Final = 2_500
 """Statistics are cached for a second for each this many jobs that they read."""
+MAX_VOLUME: Final = JOBS_PER_CACHED_SECOND * int(MAX_CACHE_TTL.total_seconds())
+"""How many jobs are counted to choose a TTL."""
 DAY_BUCKETS: Final = (timedelta(days=1), 48)
 MAX_CACHE_ENTRIES: Final = 200
 _AUDIT_EVENTS: Final[Mapping[Action, str]] = {"cancel": "canceled", "replay": "replayed", "retry": "expedited"}
@@ -201,7 +203,7 @@ class Backend:
 
     def get_workflow(self, job_id: UUID) -> workflows.Workflow:
         """Return the jobs that are connected with a job."""
-        return self._query_by_index(workflows.get_workflow, job_id)
+        return self._query_tuned(workflows.get_workflow, job_id)
 
     def count_jobs(self, query: JobQuery) -> jobs.MatchCounts:
         """Count matching jobs, stopping at `MAX_BULK_JOBS` + 1."""
@@ -308,9 +310,8 @@ class Backend:
         return ScheduleChange(changed=changed, job_id=None)
 
     def _get_volume(self) -> stats.Volume:
-        limit = JOBS_PER_CACHED_SECOND * int(MAX_CACHE_TTL.total_seconds())
         try:
-            return self._cached(MAX_CACHE_TTL, stats.measure_volume, limit)
+            return self._cache.get("volume", MAX_CACHE_TTL, lambda: self._query_tuned(stats.measure_volume, MAX_VOLUME))
         except QueryTimeout:  # probably a lock, which may soon be released
             return stats.Volume(0, 0, 0)
 
@@ -332,8 +333,12 @@ class Backend:
         return self._cached(self.get_max_age().day, stats.find_dead)
 
     def _cached(self, ttl: timedelta, function: Callable[..., _T], *args: Hashable, **kwargs: Hashable) -> _T:
-        key = (function, *args, *kwargs.items())
-        return self._cache.get(key, ttl, lambda: self._query_by_index(function, *args, **kwargs))
+        def compute() -> _T:
+            # A parallel scan of the table counts a huge backlog twice as fast as an index.
+            force_indexes = self._get_volume().waiting < MAX_VOLUME
+            return self._query_tuned(function, *args, force_indexes=force_indexes, **kwargs)
+
+        return self._cache.get((function, *args, *kwargs.items()), ttl, compute)
 
     def _change(self, event: str, subject: str, user: str, action: Callable[..., _T], *args: object) -> _T:
         """Call and audit an *action* on a topic or schedule. Its result is false if it changed nothing."""
@@ -413,13 +418,13 @@ class Backend:
         with _translate_errors():
             return function(self._transaction, *args, timeout=self._timeout, **kwargs)
 
-    def _query_by_index(self, function: Callable[..., _T], *args: object, **kwargs: Any) -> _T:
+    def _query_tuned(self, function: Callable[..., _T], *args: object, force_indexes: bool = True, **kwargs: Any) -> _T:
         timeout = kwargs.pop("timeout", self._timeout)
 
         @contextmanager
         def transaction() -> Iterator[Connection]:
             with self._transaction(timeout) as connection:
-                connection.execute(prefer_indexes())
+                connection.execute(tune_planner(force_indexes=force_indexes))
                 yield connection
 
         with _translate_errors():

@@ -9,11 +9,12 @@ from threading import Event
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy import URL, Engine, create_engine, event, func, literal, select
 
 from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
+from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.web import Grant, Role, auth, backend, create_app
 from sqlalchemy_brooq.web.backend import CACHE_TTL, Backend, Cache, DatabaseUnavailableError
 from tests.support.proxies import muted
@@ -184,3 +185,17 @@ def test_audit_log_needs_no_logging_configuration(engine: Engine, caplog: pytest
     ApiClient(engine).post("topics/mail/pause")
 
     assert caplog.messages == ["token at 127.0.0.1 paused 1: topics=mail"]
+
+
+@pytest.mark.parametrize(("waiting", "enable_seqscan"), [(59, "off"), (60, "on")])
+def test_huge_backlog_may_be_counted_by_a_table_scan(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, waiting: int, enable_seqscan: str
+) -> None:
+    monkeypatch.setattr(backend, "MAX_VOLUME", 60)
+    setting = func.current_setting("enable_seqscan").label("replayed_last_hour")
+    monkeypatch.setattr(stats_sql, "replayed_last_hour", lambda _: select(literal("t").label("topic"), setting))
+    insert_jobs(engine, "pending", count=waiting)
+
+    (topic,) = Backend(engine, timedelta(seconds=30)).list_topics()
+
+    assert str(topic.replayed_last_hour) == enable_seqscan

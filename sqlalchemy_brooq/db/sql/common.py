@@ -449,12 +449,13 @@ def set_statement_timeout() -> Executable:
 
 
 @cache
-def prefer_indexes() -> Executable:
-    """Make the transaction's queries use indexes, without compiling them.
+def tune_planner(*, force_indexes: bool) -> Executable:
+    """Turn off JIT compilation for the transaction, and table scans too if *force_indexes*.
 
     The planner does not know that waiting jobs are stored close together, and reads the whole table for a tenth of it.
     """
-    return select(*(func.set_config(name, "off", True) for name in ("enable_seqscan", "jit")))
+    settings = ("jit", "enable_seqscan") if force_indexes else ("jit",)
+    return select(*(func.set_config(name, "off", True) for name in settings))
 
 
 @cache
