@@ -280,7 +280,7 @@ def overview_counts(
     transactions: Transactions, topics: Collection[str] = (), *, last_day: bool = True, timeout: timedelta
 ) -> Counts:
     """Run the queries of `topic_overview` that read many jobs, including that for the *last_day* or not."""
-    waiting = stats_sql.waiting(topics).add_columns(*stats_sql.kinds_of_scheduled())
+    waiting = stats_sql.waiting(topics).add_columns(*stats_sql.count_scheduled_by_kind())
     queries: _Queries = {
         (*_WAITING, "failed_scheduled", "awaiting_message"): waiting,
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),

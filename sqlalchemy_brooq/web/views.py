@@ -403,7 +403,7 @@ def _results_context() -> dict[str, Any]:
         "pagination": pagination,
         "page": page,
         "page_size": PAGE_SIZE,
-        "is_live": _is_cheap(query),
+        "is_live": _may_refresh(query),
     }
 
 
@@ -465,17 +465,17 @@ def _workflow_context(details: JobDetails) -> dict[str, Any]:
 
 def _list_context() -> dict[str, Any]:
     context = _results_context()
-    return context | _tabs_context(context["page"]) | {"group_error": _first_error(context["page"])}
+    return context | _tabs_context(context["page"]) | {"group_error": _sample_error(context["page"])}
 
 
-def _is_cheap(query: JobQuery) -> bool:
+def _may_refresh(query: JobQuery) -> bool:
     """Return whether a list may be refreshed. With a filter, it may have to read all waiting or recent jobs."""
     if query.is_expensive:
         return False
     return query == JobQuery() or current_backend().get_max_age().day <= _LIST_INTERVAL
 
 
-def _first_error(page: object) -> str | None:
+def _sample_error(page: object) -> str | None:
     """Return an example of the errors on *page*. It names the filter for a group of failures, whose ID is a hash."""
     return page.jobs[0].last_error if isinstance(page, JobPage) and page.jobs else None
 
@@ -532,7 +532,7 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     if form.action == "cancel" and form.ids and not form.everything:
         hooks = _catch_timeout(current_backend().count_hooks, form.ids)
     page = _catch_timeout(current_backend().list_jobs, query, None, 1) if query and form.error_group else None
-    context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _first_error(page)}
+    context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _sample_error(page)}
     return render_template("bulk_confirm.html", form=form, error=error, **context)
 
 

@@ -56,7 +56,7 @@ def waiting(topics: Collection[str] = ()) -> AnySelect:
     return _by_topic(topics, *counts, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
 
 
-def kinds_of_scheduled() -> tuple[ColumnElement[int], ColumnElement[int]]:
+def count_scheduled_by_kind() -> tuple[ColumnElement[int], ColumnElement[int]]:
     """Return extra columns for `waiting`: how many of the scheduled jobs are failed, and wait for a message."""
     is_failed = in_states({JobState.FAILED}), JOB.c.available_at > func.now()
     return (
