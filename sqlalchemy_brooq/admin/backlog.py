@@ -19,10 +19,10 @@ MINUTE: Final = timedelta(minutes=1)
 MINUTES: Final = 60
 RECENT_MINUTES: Final = 10
 """The period over which rates are averaged."""
+LATE_SECONDS: Final = 60
+"""The latency from which a topic is late."""
 STEADY_SHARE: Final = 0.05
 """Counts that differ by no more than this share, or by one job, count as equal."""
-STALLED_SECONDS: Final = 60
-"""The latency from which a topic that finishes no jobs is stalled."""
 
 
 @dataclass(frozen=True)
@@ -82,7 +82,7 @@ class Backlog:
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
                 self.has_held_keys |= bool(topic.held_keys)
-            elif _is_stopped(topic) or (topic.oldest_ready_seconds or 0) >= STALLED_SECONDS:
+            elif _is_stopped(topic) or (topic.oldest_ready_seconds or 0) >= LATE_SECONDS:
                 self.stalled[topic.topic] = topic.ready
             else:
                 self.unestimated += topic.ready

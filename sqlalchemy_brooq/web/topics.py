@@ -9,12 +9,11 @@ from typing import Any, Final, Literal, NamedTuple
 from flask import url_for
 from werkzeug.datastructures import MultiDict
 
+from sqlalchemy_brooq.admin.backlog import LATE_SECONDS
 from sqlalchemy_brooq.admin.stats import TopicOverview
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.web.formatting import format_duration
 
-LATE_SECONDS: Final = 60
-"""The latency from which a topic is late."""
 SERIOUS_FAILURES: Final = 10
 SERIOUS_FAILURE_SHARE: Final = 0.1
 """A topic is in danger if at least that many jobs, and this share of those of the last hour, are failed or dead."""
@@ -57,9 +56,7 @@ class TopicRow:
         self.latency = counts.oldest_ready_seconds
         self.processing = counts.in_flight
         self.awaiting_message = counts.awaiting_message
-        self.scheduled = counts.scheduled
-        if self.scheduled:
-            self.scheduled -= (counts.failed_scheduled or 0) + (counts.awaiting_message or 0)
+        self.scheduled = counts.scheduled and counts.scheduled - (counts.failed_scheduled or 0)
         self.blocked = counts.blocked
         self.failed = counts.failed
         self.done_hour, self.dead_hour = hour.get("done"), hour.get("dead")

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 from http import HTTPStatus
 from typing import Any, Final
@@ -17,6 +18,7 @@ from uuid import UUID
 from flask import Blueprint, current_app, g, redirect, render_template, request, url_for
 from flask.blueprints import BlueprintSetupState
 from flask.typing import ResponseReturnValue
+from sqlalchemy import QueuePool
 
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import backlog, stats
@@ -377,6 +379,8 @@ def _tabs_context(page: object = None) -> dict[str, Any]:
         # The page has all matches, so a slow search need not run twice.
         found = Counter(job.state for job in page.jobs)
         counts = {state: found[state] for state in JobState if state in query.possible_states}
+    elif query.search and max_age.day > _LIST_INTERVAL:
+        counts = QueryTimeout("the search would take twice as long")
     else:
         counts = _catch_timeout(backend.count_states, query)
     return {
@@ -399,7 +403,7 @@ def _results_context() -> dict[str, Any]:
         "pagination": pagination,
         "page": page,
         "page_size": PAGE_SIZE,
-        "is_live": _is_cheap(query),
+        "is_live": _may_refresh(query),
     }
 
 
@@ -425,8 +429,12 @@ def _schedules_context() -> dict[str, Any]:
 
 def _with_failures(topic: str | None, get_context: _GetContext) -> dict[str, Any]:
     """Add the failures to a page's context. They take the longest, so they run beside the rest, as in a refresh."""
-    with ThreadPoolExecutor(1, "brooq-web-failures") as pool:
-        failures = pool.submit(_catch_timeout, current_backend().list_failures, topic)
+    backend = current_backend()
+    if not isinstance(backend.engine.pool, QueuePool):  # the pools of tests give all threads the same connection
+        return get_context() | {"failures": _catch_timeout(backend.list_failures, topic)}
+    with ThreadPoolExecutor(1, "brooq-web-failures") as executor:
+        # The application's listeners on the engine may need the context of the request.
+        failures = executor.submit(copy_context().run, _catch_timeout, backend.list_failures, topic)
         return get_context() | {"failures": failures.result()}
 
 
@@ -457,18 +465,17 @@ def _workflow_context(details: JobDetails) -> dict[str, Any]:
 
 def _list_context() -> dict[str, Any]:
     context = _results_context()
-    return context | _tabs_context(context["page"]) | {"group_error": _first_error(context["page"])}
+    return context | _tabs_context(context["page"]) | {"group_error": _sample_error(context["page"])}
 
 
-def _is_cheap(query: JobQuery) -> bool:
-    """Return whether a list may be refreshed. With a filter, it may have to read all finished jobs of its period."""
+def _may_refresh(query: JobQuery) -> bool:
+    """Return whether a list may be refreshed. With a filter, it may have to read all waiting or recent jobs."""
     if query.is_expensive:
         return False
-    reads_history = query != JobQuery() and query.possible_states & TERMINAL
-    return not reads_history or current_backend().get_max_age().day <= _LIST_INTERVAL
+    return query == JobQuery() or current_backend().get_max_age().day <= _LIST_INTERVAL
 
 
-def _first_error(page: object) -> str | None:
+def _sample_error(page: object) -> str | None:
     """Return an example of the errors on *page*. It names the filter for a group of failures, whose ID is a hash."""
     return page.jobs[0].last_error if isinstance(page, JobPage) and page.jobs else None
 
@@ -525,7 +532,7 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
     if form.action == "cancel" and form.ids and not form.everything:
         hooks = _catch_timeout(current_backend().count_hooks, form.ids)
     page = _catch_timeout(current_backend().list_jobs, query, None, 1) if query and form.error_group else None
-    context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _first_error(page)}
+    context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _sample_error(page)}
     return render_template("bulk_confirm.html", form=form, error=error, **context)
 
 

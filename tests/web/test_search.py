@@ -10,9 +10,10 @@ from urllib.parse import quote
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, event
 
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.web import backend
 from sqlalchemy_brooq.web.backend import Backend
 from tests.support.incident import insert_child, insert_worker
 from tests.support.queues import count_by_state
@@ -206,8 +207,10 @@ def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.Monk
 
     assert "waiting for the message <b>approval</b>" in client.get_page("/jobs")
     assert "1 waiting for a message" in client.get_page("/")
-    for waiting, job_id in {"ready": ready, "scheduled": scheduled, "blocked": blocked, "message": message}.items():
-        assert listed(client.get_page(f"/jobs?waiting={waiting}")) == {job_id}
+    expected = {"ready": {ready}, "scheduled": {scheduled, message}, "blocked": {blocked}, "message": {message}}
+    for waiting, job_ids in expected.items():
+        assert listed(client.get_page(f"/jobs?waiting={waiting}")) == job_ids
+    assert client.get("topic?name=t")["counts"]["scheduled"] == len(client.list_ids("waiting=scheduled"))
     assert client.list_ids("waiting=ready&state=done&state=dead") == []
     assert client.list_ids("waiting=ready&ended_since=1d") == []
     insert(engine, state="processing")
@@ -241,3 +244,25 @@ def test_chip_removes_only_its_filter(engine: Engine) -> None:
         ("topic", "/jobs?path=a&value=1&order=oldest"),
         ("path", "/jobs?topic=t&order=oldest"),
     ]
+
+
+def test_filtered_lists_of_a_large_backlog_are_not_refreshed(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "JOBS_PER_CACHED_SECOND", 1)
+    insert_jobs(engine, "pending", count=10)
+    client = ApiClient(engine)
+
+    assert 'hx-get="/jobs/part' in client.get_page("/jobs")
+    assert 'hx-get="/jobs/part' not in client.get_page("/jobs?state=pending&order=oldest")
+
+
+def test_search_in_a_large_table_runs_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backend, "JOBS_PER_CACHED_SECOND", 1)
+    insert_jobs(engine, "dead", count=10, last_error="'E: declined'")
+    statements: list[str] = []
+    event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+
+    page = ApiClient(engine).get_page("/jobs?q=declined&state=dead")
+
+    assert len(listed(page)) == 10
+    assert sum("jsonb_path_exists" in statement for statement in statements) == 1
+    assert "were not counted, because" in page

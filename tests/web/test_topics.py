@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import html
 import re
+import threading
 from datetime import timedelta
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from sqlalchemy import Engine
+from flask import has_request_context
+from sqlalchemy import Engine, StaticPool, create_engine, event, func, select
 from werkzeug.test import TestResponse
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import durations, stats
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
+from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.web import Role, auth, create_app
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke_json
@@ -271,6 +276,21 @@ def test_link_of_a_group_matches_exactly_its_jobs(engine: Engine, api: ApiClient
     assert api.post("jobs/replay", body)["changed"] == 2
 
 
+def test_failure_groups_may_exceed_the_statement_timeout(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    def slow_group(error: Any = JOB.c.last_error) -> Any:
+        return func.concat(func.left(error, 1), select(func.pg_sleep(0.55)).scalar_subquery())
+
+    for module in (jobs_sql, stats_sql):
+        monkeypatch.setattr(module, "error_group", slow_group)
+    insert_jobs(engine, "dead", last_error="'E: thousands of long messages'")
+    api = ApiClient(engine, statement_timeout="500ms")
+
+    (group,) = api.get("failures")["failures"]
+    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 1}
+
+    assert api.post("jobs/replay", body)["changed"] == 1
+
+
 # The overview
 
 
@@ -293,6 +313,29 @@ def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
         "b-failing failing 1 dead",
         "a-fine",
     ]
+
+
+def test_listeners_of_the_engine_run_in_the_request_context(engine: Engine, api: ApiClient) -> None:
+    in_request: set[bool] = set()
+    event.listen(engine, "begin", lambda _: in_request.add(has_request_context()))
+
+    for path in ("/", PAGE):
+        api.get_page(path)
+
+    assert in_request == {True}
+
+
+def test_shared_connection_is_used_by_one_thread(engine: Engine) -> None:
+    shared = create_engine(engine.url, poolclass=StaticPool)
+    threads: set[int] = set()
+    event.listen(shared, "begin", lambda _: threads.add(threading.get_ident()))
+
+    try:
+        ApiClient(shared).get_page("/")
+    finally:
+        shared.dispose()
+
+    assert threads == {threading.get_ident()}
 
 
 def test_worst_topic_comes_first(engine: Engine, api: ApiClient) -> None:
