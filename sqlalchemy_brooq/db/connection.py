@@ -36,6 +36,7 @@ from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import (
     CLIENT_CHECK_INTERVAL,
     MARK_VARIABLE,
+    client_check_interval,
     limit_statements,
     set_client_check_interval,
 )
@@ -300,8 +301,7 @@ class PrivateConnection:
         with connection.begin():
             session = connection.execute(describe_session()).one()
             end_with_client(connection)
-        # A pooler makes up the process ID that it reports to a new client.
-        self._owns_session = session.pid == self._driver.info.backend_pid
+        self._owns_session = session.pid == _reported_pid(self._driver)
         self._session_timeout, self._max_milliseconds = None, session.statement_timeout or MAX_INTEGER
         # A begin listener may use SET LOCAL, which needs a transaction.
         has_setup = self._pooler_mode or has_application_listener(self._engine, "begin")
@@ -455,10 +455,13 @@ def enable_client_checks(connection: Connection, guard: Guard) -> bool:
         return False
     if _CLIENT_CHECKS_ENABLED not in connection.info:
         driver: Any = connection.connection.driver_connection
-        parameters = {"pid": _reported_pid(driver), "interval": CLIENT_CHECK_INTERVAL - 1}  # not the MARK_INTERVAL
+        interval = f"{CLIENT_CHECK_INTERVAL - 1}ms"  # not the MARK_INTERVAL
         try:
             with _guarding(driver, guard), standard_errors(connection.dialect), connection.begin():
-                is_set = connection.scalar(set_client_check_interval(), parameters) is not None
+                pid, current = connection.execute(client_check_interval()).one()
+                is_set = pid == _reported_pid(driver) and current in ("0", interval)
+                if is_set:
+                    connection.execute(set_client_check_interval(), {"interval": interval})
         except DBAPIError as error:
             if error.connection_invalidated:
                 raise
@@ -473,6 +476,7 @@ def forget_client_checks(connection: Connection) -> None:
 
 
 def _reported_pid(driver_connection: Any) -> int | None:
+    """Return the process ID that was reported at login. A pooler makes it up."""
     if hasattr(driver_connection, "get_server_pid"):  # asyncpg
         return int(driver_connection.get_server_pid())
     return getattr(getattr(driver_connection, "info", None), "backend_pid", None)

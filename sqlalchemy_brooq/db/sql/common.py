@@ -430,19 +430,14 @@ def limit_statements(*, local: bool) -> Executable:
     return select(*(func.set_config(name, value, local) for name, value in values.items()))
 
 
-@cache
-def set_client_check_interval() -> Executable:
-    """Set ``client_connection_check_interval`` for the session; returns no row if it already has another value.
+def client_check_interval() -> Executable:
+    """Select (pid, interval): the ID of the server process, and its ``client_connection_check_interval`` as text."""
+    return select(func.pg_backend_pid(), func.current_setting("client_connection_check_interval"))
 
-    Parameters: ``interval`` in milliseconds, and ``pid``, the process ID that was reported at login. A pooler makes
-    that up, so nothing is set behind one.
-    """
-    name = "client_connection_check_interval"
-    is_direct = func.pg_backend_pid() == bindparam("pid", type_=BigInteger)
-    interval = cast(bindparam("interval", type_=Integer), Text).concat("ms")
-    return select(func.set_config(name, interval, False)).where(
-        is_direct, func.current_setting(name).in_(["0", interval])
-    )
+
+def set_client_check_interval() -> Executable:
+    """Set ``client_connection_check_interval`` for the session. Parameter: ``interval``, such as ``250ms``."""
+    return select(func.set_config("client_connection_check_interval", bindparam("interval", type_=Text), False))
 
 
 def set_statement_timeout() -> Executable:
