@@ -158,7 +158,7 @@ class ClaimPlanner:
                 self._limited.end_claim(request.limited.name, again=claims is None or len(claims) >= request.want)
             elif request.without_search:
                 if claims is None or claims:
-                    self._searches.search_now()
+                    self._searches.search_soon(time.monotonic())
                 else:
                     self._searches.count_miss(time.monotonic())
             elif claims is not None:

@@ -20,6 +20,8 @@ JITTER: Final = 1.5
 """The poll interval and the cooldown are multiplied by a random factor between 1 and this."""
 FOLLOW_UP_DELAY: Final = 0.030
 """Seconds from a notification to a second search. Producers do not notify again for commits that follow closely."""
+HANDLER_START_DELAY: Final = 0.001
+"""Seconds that a search leaves to a handler that is about to start. Both need the GIL."""
 COOLDOWN: Final = 0.25
 """Seconds for which a notification that brings no job delays the next one, so that a job costs a large fleet little."""
 MISS_BURST: Final = 3
@@ -102,6 +104,10 @@ class SearchSchedule:
     def search_now(self) -> None:
         """Make the next search due immediately."""
         self._poll_at = 0.0
+
+    def search_soon(self, now: float) -> None:
+        """Make the next search due after `HANDLER_START_DELAY`."""
+        self._poll_at = min(self._poll_at, now + HANDLER_START_DELAY)
 
     def consume_notifications(self) -> Collection[str]:
         """Return the topics that were notified since the previous call. The second search for them stays due."""
