@@ -87,7 +87,8 @@ def test_only_the_handler_s_statements_are_traced(
 
     add_jobs(engine, brooq.Job("t"))
     instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call]
-    instrumentor.instrument(engine=engine, tracer_provider=provider)
+    # The releases that the instrumentation of Celery allows work with SQLAlchemy 2.1, but do not declare it.
+    instrumentor.instrument(engine=engine, tracer_provider=provider, skip_dep_check=True)
     try:
         with queue:
             eventually(lambda: ran)
