@@ -133,7 +133,7 @@ def _traced(engines: tuple[Engine, ...]) -> Iterator[None]:
     from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
     from opentelemetry.sdk.trace import TracerProvider
 
-    instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call]
+    instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call, unused-ignore]
     provider = TracerProvider(shutdown_on_exit=False)
     # Its declared range of SQLAlchemy versions lags behind.
     instrumentor.instrument(engines=engines, tracer_provider=provider, skip_dep_check=True)

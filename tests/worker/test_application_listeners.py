@@ -86,7 +86,7 @@ def test_only_the_handler_s_statements_are_traced(
             ran.append(connection.scalar(text("SELECT 1")))
 
     add_jobs(engine, brooq.Job("t"))
-    instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call]
+    instrumentor = SQLAlchemyInstrumentor()  # type: ignore[no-untyped-call, unused-ignore]
     # The releases that the instrumentation of Celery allows work with SQLAlchemy 2.1, but do not declare it.
     instrumentor.instrument(engine=engine, tracer_provider=provider, skip_dep_check=True)
     try:
