@@ -5,6 +5,7 @@ from __future__ import annotations
 import compileall
 import gc
 import os
+import re
 import signal
 import tempfile
 from collections.abc import Iterator
@@ -30,6 +31,7 @@ DEPRECATIONS_ARE_ERRORS: Final = (
     "error::DeprecationWarning,error::PendingDeprecationWarning,ignore:'cgi' is deprecated,"
     "ignore:pkg_resources is deprecated,ignore:Deprecated call to `pkg_resources"
 )
+TIER_OF_FILE: Final = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(extended|slow)\b", re.MULTILINE)
 
 if TYPE_CHECKING:  # the module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor
@@ -55,9 +57,19 @@ def pytest_configure(config: pytest.Config) -> None:
         compileall.compile_dir(ROOT / "sqlalchemy_brooq", quiet=2)
 
 
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """Skip the browser tests unless the dependency group ``slow`` is installed."""
-    return True if collection_path == ROOT / "tests/web/browser" and not find_spec("playwright") else None
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the files of a tier that ``-m`` excludes, which each pytest-xdist process would have to do.
+
+    The browser tests are also left out if the dependency group ``slow`` is not installed.
+    """
+    excluded = re.findall(r"\bnot (extended|slow)\b", config.getoption("markexpr"))
+    if collection_path == ROOT / "tests/web/browser" and ("slow" in excluded or not find_spec("playwright")):
+        return True
+    if collection_path.match("test_*.py"):
+        tier = TIER_OF_FILE.search(collection_path.read_text(encoding="utf-8"))
+        if tier and tier[1] in excluded:
+            return True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -42,7 +42,7 @@ def fast_config(**settings: Any) -> brooq.Config:
     return brooq.Config(**{**FAST_SETTINGS, **settings})
 
 
-@pytest.fixture(params=["Engine", pytest.param("AsyncEngine", marks=pytest.mark.slow)])
+@pytest.fixture(params=["Engine", pytest.param("AsyncEngine", marks=pytest.mark.extended)])
 def engine_kind(request: pytest.FixtureRequest) -> str:
     """Run a test twice: `make_queue` uses an ``Engine``, then an ``AsyncEngine``."""
     return str(request.param)

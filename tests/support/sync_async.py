@@ -212,14 +212,14 @@ only_async = pytest.mark.parametrize("make_harness", ["async"], indirect=True)
 only_sync = pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
 LEVELS = [
     None,
-    *(pytest.param(level, marks=pytest.mark.slow) for level in ("AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE")),
+    *(pytest.param(level, marks=pytest.mark.extended) for level in ("AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE")),
 ]
 """Isolation levels that an application's engine may use."""
 IDLE = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state LIKE 'idle in tr%'"
 """Counts idle open transactions."""
 
 
-@pytest.fixture(params=["sync", pytest.param("async", marks=pytest.mark.slow)])
+@pytest.fixture(params=["sync", pytest.param("async", marks=pytest.mark.extended)])
 def make_harness(request: pytest.FixtureRequest, engine: Engine, database_url: URL) -> Iterator[MakeHarness]:
     """A factory for harnesses. Also creates the application table ``note``."""
     with engine.begin() as connection:

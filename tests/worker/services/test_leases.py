@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import signal
 import threading
+import time
 
 import pytest
 from prometheus_client import CollectorRegistry
-from sqlalchemy import URL, Engine, func, select, text
+from sqlalchemy import URL, Engine, event, func, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.config import HandlerOptions
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.services.leases import Heartbeat, Watchdog
+from sqlalchemy_brooq.worker.store import JobStore
+from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.catalogs import run_sql
 from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.programs import program
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements
+from tests.support.stores import claim as claim_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.usefixtures("engine_kind")
@@ -28,7 +38,6 @@ CANCEL = (
 )
 
 
-@pytest.mark.slow
 @sync_and_async
 def test_long_handler_keeps_lease(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     recorder = BlockingHandler()
@@ -49,6 +58,48 @@ def test_long_handler_keeps_lease(engine: Engine, make_queue: MakeQueue, kind: s
     row = job_row(engine, job_id)
     assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)
     assert recorder.causes == []
+
+
+def test_local_deadline_counts_from_before_the_renewal(engine: Engine, store: JobStore) -> None:
+    """The database starts a lease when the statement arrives, however long its response then takes."""
+    add_jobs(engine, brooq.Job("t"))
+    (claimed,) = claim_jobs(store)
+    handler = Handler("t", print, HandlerOptions().resolve(brooq.Config()), is_async=False)
+    attempt = Attempt(claimed, handler, lease_end=0.0)
+    tracker = AttemptTracker("w1", EventReporter(Metrics(CollectorRegistry())), Wakeup(), Wakeup(), LimitedTopics())
+    tracker.add([attempt])
+    sent_at: list[float] = []
+    event.listen(engine, "before_cursor_execute", lambda *_: sent_at.append(time.monotonic()))
+    started_at = time.monotonic()
+
+    Heartbeat(store, tracker, store.lease).run_once()
+
+    lease = store.lease.total_seconds()
+    assert started_at + lease <= attempt.lease_end <= sent_at[-1] + lease
+
+
+def test_prefetched_job_does_not_start_after_its_lease_has_expired(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When a frozen process resumes, a handler's thread can take the next job before the watchdog has run."""
+    for service in (Heartbeat, Watchdog):
+        monkeypatch.setattr(service, "run_once", lambda _: 1.0)
+    first, prefetched = add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
+    recorder = BlockingHandler()
+    queue = make_queue(engine, workers=1, prefetch=1, lease=SHORT_LEASE, reaper_period="1h")
+    queue.register("t", recorder.run_sync)
+    queue.start()
+    eventually(lambda: recorder.started and count_by_state(engine) == {"processing": 2})
+    expired = job_row(engine, prefetched)
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        eventually(lambda: connection.scalar(select(func.now() > expired["locked_until"])))
+
+    recorder.release.set()
+
+    eventually(all_settled(engine))
+    assert [claim.id for claim in recorder.started] == [first, prefetched]
+    assert recorder.started[1].claimed_at > expired["locked_until"]
+    assert job_row(engine, prefetched)["attempts"] == 1
 
 
 @sync_and_async

@@ -1,0 +1,45 @@
+name: Tests
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  tox:
+    name: ${{ matrix.environment }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { environment: py, python: "3.11" }
+          - { environment: extended, python: "3.11" }
+          - { environment: slow, python: "3.11" }
+          - { environment: "lint,types,docs", python: "3.11" }
+          # The oldest and the newest supported versions.
+          - { environment: py311-floors-pg14, python: "3.11" }
+          - { environment: py314-sqlalchemy21, python: "3.14" }
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests take earlier releases from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Install the programs for the slow tests
+        if: matrix.environment == 'slow'
+        run: |
+          sudo apt-get update
+          grep -v '^#' .ci/packages | xargs sudo apt-get install -y --no-install-recommends
+      - run: python -m pip install tox
+      - run: tox run -e ${{ matrix.environment }}
