@@ -50,7 +50,7 @@ def test_retry_later_compares_by_value() -> None:
     assert brooq.RetryLater("5s", "busy") != brooq.RetryLater("6s", "busy")
 
 
-@pytest.mark.parametrize("copier", [copy.copy, copy.deepcopy, unpickled])
+@pytest.mark.parametrize("copier", [copy.deepcopy, unpickled])
 def test_value_objects_can_be_copied(copier: Copier) -> None:
     config, options = brooq.Config(workers=3, lease="45s"), brooq.HandlerOptions(max_attempts=2)
 

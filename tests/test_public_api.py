@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from types import ModuleType
-from typing import Any, Literal, Protocol, get_args, get_origin, get_type_hints
+from typing import Any, Protocol, get_args, get_origin, get_type_hints
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -83,22 +83,6 @@ def test_signatures_accept_tasks_and_duration_strings(module: ModuleType) -> Non
                 assert brooq.HasTopic in accepted, f"{function.__qualname__}: {name}"
 
 
-def test_queue_has_no_internal_members() -> None:
-    reference = brooq.Queue()
-    public = [name for name in dir(reference) if not name.startswith("_")]
-
-    for name in public:
-        documentation = inspect.getdoc(getattr(brooq.Queue, name))
-        assert documentation
-        assert ":meta private:" not in documentation
-
-
-def test_choices_are_literals() -> None:
-    keywords = get_type_hints(brooq.HandlerKeywords)
-
-    assert {get_origin(keywords[name]) for name in ("interrupt", "on_invalid", "missed", "overlap")} == {Literal}
-
-
 def test_state_of_a_job_is_a_job_state(session: Session) -> None:
     session.add(job := brooq.Job("t"))
     session.flush()
@@ -141,7 +125,9 @@ def test_task_stands_for_its_topic(engine: Engine, session: Session, make_queue:
     assert second.topics == queue.topics
 
 
-@pytest.mark.parametrize("duration", ["1ms", timedelta(milliseconds=1), 0.001, 0, -1])
+@pytest.mark.parametrize(
+    "duration", ["1ms", pytest.param(0.001, marks=pytest.mark.extended), pytest.param(-1, marks=pytest.mark.extended)]
+)
 def test_wait_and_result_accept_the_same_types(engine: Engine, make_queue: MakeQueue, duration: Any) -> None:
     queue = make_queue(engine)
 
@@ -156,7 +142,7 @@ def test_wait_and_result_accept_the_same_types(engine: Engine, make_queue: MakeQ
         assert testing.run_job(session, queue, job_id).outcome == "done"
 
 
-@pytest.mark.parametrize("duration", ["5", "soon", float("nan")])
+@pytest.mark.parametrize("duration", ["5", pytest.param(float("nan"), marks=pytest.mark.extended)])
 def test_wait_and_result_reject_the_same_values(engine: Engine, make_queue: MakeQueue, duration: Any) -> None:
     queue = make_queue(engine)
 

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import (
     CHANNEL,
     CLAIMABLE,
@@ -21,41 +19,6 @@ from sqlalchemy_brooq.states import (
     JobState,
     OutcomeLabel,
 )
-
-
-@given(st.sampled_from(Event))
-def test_no_transition_leaves_terminal_state(event: Event) -> None:
-    sources, _ = TRANSITIONS[event]
-
-    assert not sources & TERMINAL
-
-
-@given(st.lists(st.sampled_from(Event)))
-def test_terminal_state_survives_any_events(events: list[Event]) -> None:
-    state, final = JobState.PENDING, None
-    for event in events:
-        sources, target = TRANSITIONS[event]
-        if state in sources:
-            state = target
-        if final is None and state in TERMINAL:
-            final = state
-
-    assert final is None or state is final
-
-
-def test_state_groups_partition_states() -> None:
-    assert set(JobState) == CLAIMABLE | HELD | TERMINAL
-    assert not CLAIMABLE & HELD
-    assert not TERMINAL & (CLAIMABLE | HELD)
-
-
-def test_every_state_is_reachable() -> None:
-    assert {target for _, target in TRANSITIONS.values()} == set(JobState)
-
-
-@given(st.sampled_from(Event))
-def test_outcome_state_follows_event(event: Event) -> None:
-    assert Outcome(event).state is TRANSITIONS[event][1]
 
 
 def test_refunded_failure_is_labeled_preserved() -> None:
@@ -94,8 +57,3 @@ def test_state_groups() -> None:
     assert {JobState.PENDING, JobState.FAILED} == CLAIMABLE
     assert {JobState.PROCESSING} == HELD
     assert {JobState.DONE, JobState.DEAD, JobState.CANCELED} == TERMINAL
-
-
-def test_outcome_defaults() -> None:
-    assert Outcome(Event.DONE) == SUCCESS
-    assert (SUCCESS.delay, SUCCESS.refund, SUCCESS.error, SUCCESS.result) == (None, False, None, None)

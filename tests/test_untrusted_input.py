@@ -25,6 +25,9 @@ from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually
 from tests.support.web import TOKEN, ApiClient, make_client
 
+pytestmark = pytest.mark.extended
+
+
 SIZE: Final = 1_000_000
 MAX_CPU_SECONDS: Final = 10.0
 FRAGMENTS: Final = [
@@ -55,10 +58,8 @@ class Amount(msgspec.Struct):
         raise ValueError(self.text)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("fragments", [FRAGMENTS[:6], pytest.param(FRAGMENTS[6:], marks=pytest.mark.slow)])
-def test_error_messages(fragments: list[str]) -> None:
-    for fragment in fragments:
+def test_error_messages() -> None:
+    for fragment in FRAGMENTS:
         error = DataError(text := repeat(fragment))
         error.add_note(text)
         record = logging.makeLogRecord({"msg": text, "exc_info": (DataError, error, None)})
@@ -81,7 +82,6 @@ def test_request_headers(header: str) -> None:
             client.get("/static/icon.svg", environ_overrides={key: repeat(fragment)}).close()
 
 
-@pytest.mark.slow
 def test_job_from_enqueue_to_display(engine: Engine, make_queue: MakeQueue) -> None:
     queue, dashboard = make_queue(engine, max_attempts=1), ApiClient(engine, masks=["card.number"])
 

@@ -24,6 +24,9 @@ from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, job_row
 from tests.support.web import ApiClient
 
+pytestmark = pytest.mark.extended
+
+
 ADA: dict[str, Any] = {"by": "ada", "reason": "duplicate order"}
 BOB: dict[str, Any] = {"by": "bob", "reason": "the gateway is back"}
 
@@ -183,20 +186,6 @@ def test_dashboard_uses_the_signed_in_user(engine: Engine, database_url: URL) ->
     assert 'value="duplicate order"' in again.text
 
 
-@pytest.mark.slow
-def test_pause_is_explained_in_full_where_it_shows(engine: Engine, session: Session, database_url: URL) -> None:
-    (job_id,) = insert_jobs(engine, "pending")
-    reason = "the gateway is down until tomorrow morning"
-    brooq.pause(session, "t", by="ada", reason=reason)
-    session.commit()
-
-    assert f"its topic is paused by ada ({reason})" in invoke("show", str(job_id), url=database_url).out
-    for path in ("/", f"/jobs/{job_id}"):
-        assert reason in ApiClient(engine).get_page(path)
-        assert "gateway" not in ApiClient(engine, masks=["reason"]).get_page(path)
-
-
-@pytest.mark.slow
 def test_escaping_and_masks(engine: Engine, session: Session, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     attack: dict[str, Any] = {"by": "<i>\x1b[2J", "reason": "<script>s3cret\nstate"}

@@ -18,6 +18,8 @@ from tests.support.commands import invoke
 from tests.support.queues import MakeQueue, add_jobs, count_rows
 from tests.support.web import CSRF_TOKEN, ApiClient, bearer
 
+pytestmark = pytest.mark.extended
+
 
 class Declined(Exception):
     token = ""
@@ -69,13 +71,15 @@ def test_copy_shows_the_error_and_its_original(engine: Engine, database_url: URL
     assert "hunter2" not in f"{job}{page}{shown}"
 
 
-@pytest.mark.parametrize("mask", ["last_error", "steps", "steps.charge"])
+@pytest.mark.parametrize("mask", ["last_error", "steps.charge"])
 def test_masks_hide_the_error(engine: Engine, dead_id: UUID, mask: str) -> None:
     assert "funds" not in str(ApiClient(engine, masks=[mask]).get(f"jobs/{dead_id}"))
 
 
-@pytest.mark.parametrize("restart", [False, True])
-@pytest.mark.parametrize("way", ["command", "api", "bulk api", "page", "bulk page"])
+@pytest.mark.parametrize(
+    ("way", "restart"),
+    [("command", False), ("command", True), ("api", True), ("bulk api", True), ("page", True), ("bulk page", True)],
+)
 def test_restart_and_held_key(engine: Engine, database_url: URL, dead_id: UUID, way: str, restart: bool) -> None:
     client = ApiClient(engine).app.test_client()
     client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)

@@ -14,6 +14,8 @@ from sqlalchemy_brooq.admin.jobs import QueryTimeout, fetch_rows
 from tests.support.catalogs import run_sql
 from tests.support.queues import transactions_on
 
+pytestmark = pytest.mark.extended
+
 
 def insert_finished(engine: Engine, ago: str, run: str, count: int = 1, topic: str = "t", state: str = "done") -> None:
     """Insert jobs that waited twice as long as they ran. *run* is in seconds, and may use the job's number ``n``."""

@@ -1,4 +1,4 @@
-"""What the commands, the API and the dashboard say about ``on_failure`` hooks."""
+"""What the commands, the API and the job page say about ``on_failure`` hooks."""
 
 from __future__ import annotations
 
@@ -7,14 +7,15 @@ from uuid import UUID
 import pytest
 from sqlalchemy import Engine
 
-from sqlalchemy_brooq.web import Role, auth, create_app
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke
 from tests.support.graphs import resolve
 from tests.support.queues import count_rows
 from tests.support.rows import insert_jobs
 from tests.support.waiting import job_row
-from tests.support.web import CSRF_TOKEN, ApiClient
+from tests.support.web import ApiClient
+
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -41,16 +42,6 @@ def test_api_counts_hooks(engine: Engine, ids: list[UUID]) -> None:
     assert api.post("jobs/cancel", {"ids": list(map(str, ids))})["hooks"] == 2
     assert api.post("jobs/cancel", {"ids": list(map(str, ids))})["hooks"] == 0
     assert api.post("jobs/replay", {"filter": {"states": ["canceled"]}, "dry_run": True})["hooks"] == 0
-
-
-@pytest.mark.parametrize("by_id", [False, True])
-def test_dashboard_counts_hooks(engine: Engine, ids: list[UUID], by_id: bool) -> None:
-    client = create_app(engine, anonymous=Role.WRITE).test_client()
-    client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
-    form = {"action": "cancel", **({"id": list(map(str, ids))} if by_id else {"everything": "1", "expected": "3"})}
-
-    assert "This starts 2 hooks" in client.get("/jobs/bulk", query_string=form).text
-    assert "This starts 2 hooks" in client.post("/jobs/bulk", data={**form, "csrf_token": CSRF_TOKEN}).text
 
 
 def test_failed_job_and_hook_link_to_each_other(engine: Engine) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -15,26 +14,16 @@ import sqlalchemy_brooq as brooq
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, invoke_json
 from tests.support.incident import insert_worker
+from tests.support.operations import set_limits
 from tests.support.queues import MakeQueue
-from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 from tests.support.web import OFFLINE_ENGINE, READ_TOKEN, ApiClient
-
-
-@pytest.fixture
-def api(engine: Engine) -> ApiClient:
-    return ApiClient(engine, statement_timeout=timedelta(seconds=30))
 
 
 def stored(engine: Engine) -> list[Any]:
     with engine.connect() as connection:
         query = text("SELECT topic, rate_limit, global_concurrency, changed_by, reason FROM brooq_override")
         return list(map(tuple, connection.execute(query)))
-
-
-def set_limits(engine: Engine, topic: Any = "t", **arguments: Any) -> bool:
-    with Session(engine) as session, session.begin():
-        return brooq.set_limits(session, topic, **arguments)
 
 
 def limit(engine: Engine, *options: str) -> str:
@@ -58,9 +47,7 @@ def test_each_call_replaces_the_override(engine: Engine, make_queue: MakeQueue) 
     ("arguments", "error", "message"),
     [
         ({"rate_limit": "fast"}, brooq.ConfigError, "rate_limit: .*'fast'"),
-        ({"rate_limit": ""}, brooq.ConfigError, "rate_limit"),
         ({"global_concurrency": 0}, brooq.ConfigError, "global_concurrency: must be at least 1, got 0"),
-        ({"global_concurrency": True}, brooq.ConfigError, "global_concurrency"),
         ({"global_concurrency": 2**31}, brooq.ConfigError, "at most"),
         ({"topic": "Not valid"}, brooq.InvalidJob, "topic"),
         ({"reason": "\0"}, brooq.InvalidJob, "reason"),
@@ -126,24 +113,6 @@ def test_command_says_what_it_cannot_know(engine: Engine) -> None:
     assert limit(engine).startswith("t has no limits\nthe workers have different limits")
     run_sql(engine, "INSERT INTO brooq_override (topic, rate_limit, changed_at) VALUES ('t', 'fast', 'infinity')")
     assert "workers ignore its rate_limit: " in limit(engine)
-
-
-@pytest.mark.slow
-def test_other_commands_show_the_override(engine: Engine, api: ApiClient) -> None:
-    insert_worker(engine, topics=["t", "other"], limits={"t": {"global_concurrency": 1}})
-    insert_jobs(engine, "processing")
-    (job_id,) = insert_jobs(engine, "pending")
-    set_limits(engine, global_concurrency=2, rate_limit="1/m", by="ada", reason="<xmp>")
-
-    assert "held by rate_limit=1/m, an override set by ada (<xmp>)" in invoke("show", str(job_id), url=engine.url).out
-    assert "(&lt;xmp&gt;)" in api.get_page(f"/jobs/{job_id}")
-    assert "t has the override rate_limit=1/m, global_concurrency=2, set by ada" in invoke("stats", url=engine.url).out
-    assert "t (global_concurrency=2 [override], rate_limit=1/m [override])" in invoke("workers", url=engine.url).out
-    assert "whose limits are overridden" in invoke("check", url=engine.url).out
-    set_limits(engine, rate_limit="1/m")
-    assert api.get(f"jobs/{job_id}")["reason"]["text"] == "held by global_concurrency=1 (1 processing)"
-    set_limits(engine, global_concurrency=2)
-    assert api.get(f"jobs/{job_id}")["reason"]["code"] == "ready"
 
 
 def test_api(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:

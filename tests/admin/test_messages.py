@@ -15,6 +15,8 @@ from tests.support.commands import invoke
 from tests.support.queues import MakeQueue, add_jobs
 from tests.support.web import ApiClient
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:

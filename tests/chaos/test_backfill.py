@@ -16,6 +16,9 @@ from tests.support.commands import RunningWorker, brooq_worker, render_url
 from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually, job_row
 
+pytestmark = pytest.mark.slow
+
+
 ROWS = 200_000
 APPLICATION = """
 import os
@@ -52,7 +55,6 @@ def count(session: Session) -> None:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_every_row_is_written_once(postgres_server: LocalPostgres, tmp_path: Path) -> None:
     url = postgres_server.url()

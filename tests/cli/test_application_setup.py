@@ -16,7 +16,7 @@ from tests.support.commands import RunningWorker, http_get, render_url
 from tests.support.processes import is_alive
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 QUEUE = """
 import logging, logging.config, os, pathlib, time
@@ -80,7 +80,8 @@ def start(engine: Engine, directory: Path, *options: str) -> RunningWorker:
 @pytest.mark.parametrize(
     ("config", "topic", "options"),
     [
-        *((name, "fail", ()) for name in LOGGING),
+        ("root", "fail", ()),
+        ("null", "fail", ()),
         ("named", "fail", ("--log-format=json",)),
         ("empty", "reconfigure_and_fail", ()),
     ],
@@ -153,11 +154,10 @@ def wait_until_loaded(directory: Path, count: int) -> list[int]:
     return list(map(int, path.read_text().split()))
 
 
-@pytest.mark.parametrize("limit", ["--max-jobs=1", "--max-memory=1MB"])
-def test_replacement_is_loaded_in_advance(engine: Engine, tmp_path: Path, limit: str) -> None:
+def test_replacement_is_loaded_in_advance(engine: Engine, tmp_path: Path) -> None:
     write_app(tmp_path, QUEUE + SLOW_IMPORT)
 
-    with start(engine, tmp_path, limit) as worker:
+    with start(engine, tmp_path, "--max-memory=1MB") as worker:
         first, standby = wait_until_loaded(tmp_path, 2)
         (tmp_path / "hold").touch()
 

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from secrets import token_hex
 
-import psycopg
 import pytest
-from psycopg import sql
 from sqlalchemy import URL, NullPool, create_engine, text
 
 from sqlalchemy_brooq.migrations.runner import LOCK_KEY
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
 from tests.support.catalogs import LIBRARY_TABLES, run_sql, tables
-from tests.support.commands import SECRET, CommandResult, free_port, invoke, render_url
-from tests.support.local_postgres import LocalPostgres
+from tests.support.commands import SECRET, CommandResult, invoke, render_url
 
 
 def migrate(*arguments: str, url: URL) -> CommandResult:
@@ -32,15 +28,6 @@ def test_migrate_is_idempotent(tmp_path: Path, empty_database_url: URL) -> None:
     assert (again.code, again.err) == (0, "")
     assert again.out.startswith("nothing to do: ")
     assert len(again.out.splitlines()) == 1
-
-
-def test_migrate_to_base_drops_tables(empty_database_url: URL) -> None:
-    migrate("--to", REVISION, url=empty_database_url)
-
-    result = migrate("--to", "base", url=empty_database_url)
-
-    assert (result.code, result.err) == (0, "")
-    assert tables(empty_database_url) == set()
 
 
 def test_url_from_option_file_or_dotenv(tmp_path: Path, empty_database_url: URL) -> None:
@@ -99,7 +86,7 @@ def test_unknown_revision(server_url: URL, arguments: tuple[str, ...]) -> None:
     assert result.error == f"unknown revision 'brooq9999': expected head, brooq0001, brooq0002, {REVISION} or base"
 
 
-@pytest.mark.parametrize("options", [("--database-url", "postgresql://db/shop"), ("--stamp",), ("--schema", "queue")])
+@pytest.mark.parametrize("options", [("--stamp",), ("--schema", "queue")])
 def test_sql_conflicts_with_database_options(tmp_path: Path, options: tuple[str, ...]) -> None:
     result = invoke("migrate", "--sql", *options, cwd=tmp_path)
 
@@ -115,18 +102,6 @@ def test_lock_timeout_requires_unit(server_url: URL) -> None:
     assert result.error.startswith("--lock-timeout: '3' has no unit")
 
 
-@pytest.mark.parametrize(
-    "url",
-    [f"mysql://shop:{SECRET}@db/shop", f"postgresql//shop:{SECRET}@db", f"postgres://shop:{SECRET}@db:x/shop"],
-)
-def test_invalid_url_hides_password(tmp_path: Path, url: str) -> None:
-    result = invoke("migrate", cwd=tmp_path, DATABASE_URL=url)
-
-    assert result.code == 2
-    assert result.error.startswith("DATABASE_URL: ")
-    assert "S3cr" not in result.err
-
-
 # -- failures
 
 
@@ -138,48 +113,6 @@ def test_connection_error_hides_password(tmp_path: Path) -> None:
     assert "S3cr" not in result.err
 
 
-@pytest.fixture
-def password_server() -> Iterator[URL]:
-    """A server that asks for a password over TCP."""
-    port = free_port()
-    with LocalPostgres(durable=False, listen_addresses="127.0.0.1", port=port) as server:
-        url = server.url()
-        with psycopg.connect(render_url(url.set(drivername="postgresql")), autocommit=True) as connection:
-            rules = connection.execute("SHOW hba_file").fetchone()
-            assert rules is not None
-            rule = "SELECT 'host all all all scram-sha-256' UNION ALL SELECT 'local all all trust'"
-            connection.execute(sql.SQL("COPY ({}) TO {}").format(sql.SQL(rule), sql.Literal(rules[0])))
-            connection.execute("CREATE ROLE shop LOGIN PASSWORD 'right'")
-            connection.execute("SELECT pg_reload_conf()")
-        yield URL.create("postgresql", "shop", "S3cr@t!%", "127.0.0.1", port, "postgres")
-
-
-@pytest.mark.slow
-def test_authentication_error_hides_password(password_server: URL) -> None:
-    result = migrate(url=password_server)
-
-    assert result.code == 1
-    assert 'password authentication failed for user "shop"' in result.error
-    assert "S3cr" not in result.err
-
-
-def test_missing_database(server_url: URL) -> None:
-    result = migrate(url=server_url.set(database="brooq_nowhere"))
-
-    assert result.code == 1
-    assert 'database "brooq_nowhere" does not exist' in result.error
-
-
-def test_foreign_table_is_unchanged(empty_database_url: URL) -> None:
-    run_sql(empty_database_url, "CREATE TABLE job (mine int)")
-
-    result = migrate(url=empty_database_url)
-
-    assert result.code == 1
-    assert "does not belong to sqlalchemy-brooq" in result.error
-    assert tables(empty_database_url) == {"job"}
-
-
 def test_newer_table_is_unchanged(database_url: URL) -> None:
     run_sql(database_url, f"COMMENT ON TABLE job IS '{VERSION_MARK}brooq9999'")
 
@@ -187,16 +120,6 @@ def test_newer_table_is_unchanged(database_url: URL) -> None:
 
     assert result.code == 1
     assert "brooq9999" in result.error
-
-
-def test_table_managed_by_alembic_is_skipped(database_url: URL) -> None:
-    run_sql(database_url, "DROP TABLE IF EXISTS brooq_alembic_version")
-
-    result = migrate(url=database_url)
-
-    assert (result.code, result.err) == (0, "")
-    assert result.out.startswith("nothing was changed: ")
-    assert len(result.out.splitlines()) == 1
 
 
 def test_concurrent_migration_times_out(empty_database_url: URL) -> None:

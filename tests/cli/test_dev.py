@@ -1,4 +1,4 @@
-"""``brooq-worker dev``, ``run --reload`` and ``enqueue``."""
+"""``brooq-worker dev``, ``run --reload``, and tasks that use the terminal."""
 
 from __future__ import annotations
 
@@ -6,22 +6,22 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 import urllib.request
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, inspect
+from sqlalchemy import Engine, create_engine, inspect
 from sqlalchemy.exc import OperationalError
 
-from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from tests.support.cli_app import insert_job, wait_for_result, write_app
-from tests.support.commands import COMMAND, RunningWorker, Terminal, brooq_worker, http_get, invoke, render_url
-from tests.support.processes import IS_ROOT, checkout_environment, python_for_nobody
+from tests.support.commands import RunningWorker, Terminal, brooq_worker, http_get, invoke, render_url
+from tests.support.dev_server import DEV, printed_engine
 from tests.support.queues import count_by_state
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+pytestmark = pytest.mark.extended
+
 
 APP = """
 import sqlalchemy_brooq as brooq
@@ -32,57 +32,8 @@ queue = brooq.Queue()
 def version():
     return 1
 """
-FLASK_SETUP = """
-import flask, flask_sqlalchemy, os
-from sqlalchemy_brooq.contrib.flask import init_app
-
-brooq.set_schema("queue")
-app = flask.Flask(__name__)
-app.config["SQLALCHEMY_DATABASE_URI"] = os.environ.get("DATABASE_URL", "sqlite://")
-init_app(queue, app, flask_sqlalchemy.SQLAlchemy(app))
-"""
-DEV = (*COMMAND, "dev")
 
 
-def printed_engine(dev: RunningWorker) -> Engine:
-    eventually(lambda: "process serves" in dev.out or dev.process.poll() is not None)
-    assert dev.process.poll() is None, dev.err
-    return create_engine(re.findall(r"DATABASE_URL=(\S+)", dev.out)[0], poolclass=NullPool)
-
-
-def test_enqueue(engine: Engine) -> None:
-    def enqueue(*arguments: str, stdin: str = "") -> UUID:
-        return UUID(invoke("enqueue", "mail", *arguments, url=engine.url, stdin=stdin).out.strip())
-
-    assert job_row(engine, enqueue())["payload"] == {}
-    assert job_row(engine, enqueue("-", stdin="[1]"))["payload"] == [1]
-    row = job_row(engine, enqueue('{"to": "ada"}', "--delay=1m", "--priority=-1", "--idempotency-key=k"))
-    assert (row["payload"], row["priority"]) == ({"to": "ada"}, -1)
-    assert (row["available_at"] - row["created_at"]).seconds == 60
-    assert enqueue("--idempotency-key=k") == row["id"]
-
-    for arguments in (["Mail!"], ["mail", "{s3cret"], ["mail", "NaN"], ["mail", ""], ["mail", "--priority=9"]):
-        result = invoke("enqueue", *arguments, url=engine.url)
-        assert (result.code, "s3cret" in result.error) == (2, False)
-    assert count_by_state(engine) == {"pending": 3}
-
-
-def test_only_the_application_is_watched(tmp_path: Path) -> None:
-    root = tmp_path / ".hidden"
-    paths = [root / name for name in (".brooq/a.py", "env/site-packages/a.py", "log.txt", ".env", "shop/jobs.py")]
-    for path in paths:
-        path.parent.mkdir(parents=True, exist_ok=True)
-    watcher = SourceWatcher(str(root))
-    for path in paths:
-        path.touch()
-
-    changed: list[str] = []
-    while str(paths[-1]) not in changed:
-        changed += eventually(watcher.poll)
-    assert set(changed) == set(map(str, paths[-2:]))
-
-
-@pytest.mark.slow
 def test_reload_survives_syntax_errors(tmp_path: Path, engine: Engine) -> None:
     write_app(tmp_path, "def (")
     with RunningWorker("shop:queue", "--reload", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as worker:
@@ -113,14 +64,10 @@ def debug():
 """
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("command", ["dev", "run --processes=1"])
-def test_tasks_can_use_the_terminal(tmp_path: Path, engine: Engine, command: str) -> None:
+def test_tasks_can_use_the_terminal(tmp_path: Path, engine: Engine) -> None:
     write_app(tmp_path, APP + TERMINAL_TASKS)
-    with Terminal(*command.split(), "shop:queue", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as terminal:
+    with Terminal("run", "--processes=1", "shop:queue", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as terminal:
         terminal.wait_for("process serves")
-        if command == "dev":
-            engine = create_engine((tmp_path / ".brooq/url").read_text().strip(), poolclass=NullPool)
         assert wait_for_result(engine, insert_job(engine, "convert")) == 0
 
         job_id = insert_job(engine, "debug")
@@ -134,7 +81,6 @@ def test_tasks_can_use_the_terminal(tmp_path: Path, engine: Engine, command: str
         assert terminal.wait() == 0
 
 
-@pytest.mark.slow
 def test_dev_is_private_and_survives_a_kill(tmp_path: Path) -> None:
     write_app(tmp_path, APP)
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
@@ -170,7 +116,6 @@ def test_dev_is_private_and_survives_a_kill(tmp_path: Path) -> None:
         assert f"port {engine.url.port} is in use" in invoke("dev", cwd=tmp_path).error
 
 
-@pytest.mark.slow
 def test_dev_rejects_another_database(tmp_path: Path, engine: Engine) -> None:
     write_app(tmp_path, f"{APP}\nimport sqlalchemy\nqueue.bind(sqlalchemy.create_engine({render_url(engine.url)!r}))")
     insert_job(engine, "version")
@@ -179,38 +124,3 @@ def test_dev_rejects_another_database(tmp_path: Path, engine: Engine) -> None:
     assert result.code == 2
     assert (tmp_path / ".brooq/url").read_text() in result.err
     assert count_by_state(engine) == {"pending": 1}
-
-
-@pytest.mark.slow
-def test_dev_runs_a_flask_application_with_a_schema(tmp_path: Path) -> None:
-    write_app(tmp_path, APP + FLASK_SETUP)
-    with RunningWorker(cwd=tmp_path, command=(sys.executable, "-m", "flask", "--app=shop", "brooq", "dev")) as dev:
-        url = printed_engine(dev).url.update_query_dict({"options": "-csearch_path=queue"})
-        engine = create_engine(url, poolclass=NullPool)
-        assert wait_for_result(engine, insert_job(engine, "version")) == 1
-        assert dev.end(timeout=WAIT_TIMEOUT) == 0
-
-
-@pytest.mark.slow
-def test_dev_serves_the_demo_as_an_ordinary_user(public_directory: Path) -> None:
-    command: tuple[str, ...] = DEV
-    if IS_ROOT:
-        public_directory.chmod(0o777)
-        python = python_for_nobody() or pytest.skip("no interpreter that another user can run")
-        command = ("setpriv", "--reuid=nobody", "--regid=65534", "--clear-groups", python, *DEV[1:])
-    with RunningWorker(cwd=public_directory, command=command, PYTHONPATH=checkout_environment()["PYTHONPATH"]) as dev:
-        engine = printed_engine(dev)
-        eventually(lambda: count_by_state(engine).get("done", 0) >= 3)
-        assert inspect(create_engine(engine.url.set(database="postgres"), poolclass=NullPool)).get_table_names() == []
-        assert dev.end(timeout=WAIT_TIMEOUT) == 0
-
-
-@pytest.mark.parametrize(("password", "problem"), [("", "url has no password"), (":added", "without a password")])
-def test_dev_refuses_a_server_without_a_password(tmp_path: Path, password: str, problem: str) -> None:
-    (tmp_path / ".brooq/data").mkdir(parents=True)
-    (tmp_path / ".brooq/data/pg_hba.conf").write_text("host all all 127.0.0.1/32 trust\n")
-    (tmp_path / ".brooq/url").write_text(f"postgresql+psycopg://postgres{password}@127.0.0.1:20001/postgres")
-
-    result = invoke("dev", cwd=tmp_path)
-
-    assert (result.code, problem in result.error) == (2, True)

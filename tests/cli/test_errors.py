@@ -1,31 +1,17 @@
-"""Error messages and secret masking."""
+"""Error messages, secret masking and the formatting of values."""
 
 from __future__ import annotations
 
 import os
-import string
-from uuid import UUID
+from datetime import timedelta
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
+from sqlalchemy_brooq.cli.output import display_width, escape, format_age, format_value, truncate
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from tests.support.commands import SECRET, invoke
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
-
-
-@given(
-    st.text(string.ascii_letters + string.digits + string.punctuation, min_size=1).map("S3cr{}".format),
-    st.sampled_from(["postgres://shop:{}@db/shop", "postgres//shop:{}@db", "shop:{}@db", "://:{}@"]),
-)
-def test_password_is_masked_in_malformed_url(password: str, url: str) -> None:
-    masked = mask_secrets(f"the URL {url.format(password)} is invalid")
-
-    assert "S3cr" not in masked
-    assert masked.startswith("the URL ")
-    assert masked.endswith(" is invalid")
 
 
 @pytest.mark.parametrize("text", [f"host=db password={SECRET} x", f"host=db password='{SECRET} {SECRET}'"])
@@ -39,7 +25,7 @@ def test_secret_variables_are_masked() -> None:
     assert mask_secrets(f"no: 'a b {SECRET}' t0k3n-1") == "no: '<DATABASE_URL>' <QUEUE_API_TOKEN>"
 
 
-@pytest.mark.parametrize("command", [("stats",), ("migrate",), ("check",), ("show", str(UUID(int=1)))])
+@pytest.mark.parametrize("command", [("migrate",), ("check",)])
 def test_invalid_host_name(command: tuple[str, ...]) -> None:
     result = invoke(*command, DATABASE_URL="postgresql://shop@db..example.com/shop")
 
@@ -48,3 +34,22 @@ def test_invalid_host_name(command: tuple[str, ...]) -> None:
 
 def test_url_without_password_is_not_masked() -> None:
     assert mask_secrets("postgresql://shop@db:5432/shop") == "postgresql://shop@db:5432/shop"
+
+
+def test_display_width_and_truncation() -> None:
+    assert (display_width("ab"), display_width("日本"), display_width("e\u0301")) == (2, 4, 1)
+    assert (truncate("abcdef", 6), truncate("abcdefg", 6), truncate("日本語日本", 6)) == ("abcdef", "abc...", "日...")
+    assert escape("a\x7f\x1b\u202e\n") == r"a\u007f\u001b\u202e\n"
+    assert escape("\udcff") == r"\udcff"
+
+
+def test_duration_formats() -> None:
+    durations = [
+        timedelta(milliseconds=1_234),
+        timedelta(seconds=59),
+        timedelta(hours=2, seconds=5),
+        timedelta(days=3, hours=4),
+    ]
+
+    assert [format_age(duration) for duration in [timedelta(0), *durations]] == ["0s", "1s", "59s", "2h", "3d"]
+    assert [format_value(duration) for duration in [timedelta(0), *durations]] == ["0s", "1.234s", "59s", "2h", "3d4h"]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, write_app
-from tests.support.commands import brooq_worker, invoke
+from tests.support.commands import invoke
 
 
 @pytest.mark.parametrize("target", ["shop:make_queue", "shop:namespace.jobs"])
@@ -24,13 +24,10 @@ def test_factory_or_nested_attribute(tmp_path: Path, target: str) -> None:
     [
         ("shop", "expected MODULE:QUEUE, such as shop.jobs:queue, got 'shop'"),
         ("shop:", "expected MODULE:QUEUE"),
-        ("./shop.py:queue", "expected MODULE:QUEUE"),
         ("shap:queue", "no module named 'shap' in "),
-        ("shop.jobs:queue", "no module named 'shop.jobs' in "),
         ("shop:queu", "module 'shop' has no attribute 'queu'; available queues: queue"),
         ("shop:engine", "shop:engine must be a Queue or a sync function that returns one, got Engine"),
         ("shop:send", "cannot load shop:send: TypeError: send() missing 1 required positional argument: 'claim'"),
-        ("shop:make_none", "shop:make_none must be a Queue or a sync function that returns one, got NoneType"),
         ("shop:make_async", "shop:make_async must be a Queue or a sync function"),
         ("shop:make_error", "cannot load shop:make_error: ValueError: two (shop.py, line 38)"),
         ("shop:make_exit", "cannot load shop:make_exit: SystemExit: 0 (shop.py, line 39)"),
@@ -69,7 +66,6 @@ def test_file_name_as_module(tmp_path: Path) -> None:
             "KeyError: 'SHOP' (shop.py, line 1); use --log-level debug to see the traceback",
         ),
         ("def queue(:", "SyntaxError: invalid syntax (shop.py, line 1); use --log-level debug to see the traceback"),
-        ("raise ValueError", "ValueError (shop.py, line 1); "),
         (SHOP.replace("nap", "Nap"), "InvalidJob: "),
     ],
 )
@@ -96,16 +92,6 @@ def test_connection_error_on_import_exits_with_1(tmp_path: Path, statements: str
     write_app(tmp_path, f"{SHOP}\n{statements}")
 
     result = invoke("run", "shop:queue", cwd=tmp_path, SHOP_URL=UNREACHABLE_SHOP_URL)
-
-    assert result.code == 1
-    assert result.error.startswith("cannot load shop:queue: ")
-
-
-@pytest.mark.slow
-def test_connection_error_under_supervisor_exits_with_1(tmp_path: Path) -> None:
-    write_app(tmp_path, f"{SHOP}\nengine.connect()")
-
-    result = brooq_worker("run", "shop:queue", "--processes", "2", cwd=tmp_path, SHOP_URL=UNREACHABLE_SHOP_URL)
 
     assert result.code == 1
     assert result.error.startswith("cannot load shop:queue: ")

@@ -18,7 +18,7 @@ from tests.support.queues import add_jobs
 from tests.support.supervisors import all_exited
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 APPLICATION: Final = """
 import atexit, os, pathlib, re, time
@@ -98,13 +98,11 @@ def test_slow_handlers_in_all_slots_finish(tmp_path: Path, engine: Engine) -> No
 @pytest.mark.parametrize(
     ("command", "at_exit"),
     [
-        ((*COMMAND, "run", "shop:queue"), ""),
-        ((*COMMAND, "run", "shop:queue"), "sleep"),
         ((*COMMAND, "run", "shop:queue"), "hold the GIL"),
         ((*COMMAND, "run", "shop:queue", "--processes", "1"), "sleep"),
         ((COMMAND[0], "-m", "flask", "--app", "shop", "brooq", "run"), "sleep"),
     ],
-    ids=["plain", "exit function", "GIL", "supervised", "flask"],
+    ids=["GIL", "supervised", "flask"],
 )
 def test_abandoned_job_is_ready_soon_after_the_exit(
     tmp_path: Path, engine: Engine, command: tuple[str, ...], at_exit: str

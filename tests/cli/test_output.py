@@ -1,20 +1,21 @@
-"""Escaping, truncation and formatting of command output."""
+"""Command output with control characters, in terminals, and to pipes and files that fail."""
 
 from __future__ import annotations
 
 import subprocess
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine
 
-from sqlalchemy_brooq.cli.output import display_width, escape, format_age, format_value, truncate
 from tests.support.commands import COMMAND, Terminal, brooq_worker, environment, invoke, invoke_json, render_url
 from tests.support.incident import insert_worker
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT
+
+pytestmark = pytest.mark.extended
+
 
 CONTROL_CHARACTERS = "\x1b[2J\x1b]0;gone\x07 \x9b31m red\r\n\x7f \u202eabc"
 
@@ -38,7 +39,6 @@ def test_control_characters_are_escaped(engine: Engine, database_url: URL) -> No
     assert invoke_json(database_url, "jobs")[0]["topic"] == CONTROL_CHARACTERS
 
 
-@pytest.mark.slow
 def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     long = "report." + "long-" * 20 + "topic"
     insert_worker(engine, "w1")
@@ -55,11 +55,9 @@ def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, 
     assert "\x1b" not in terminal.text
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "value"), [("LC_ALL", "C"), ("PYTHONIOENCODING", "latin-1")])
-def test_unencodable_text_is_printed(engine: Engine, database_url: URL, tmp_path: Path, name: str, value: str) -> None:
+def test_unencodable_text_is_printed(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending", topic="日本", payload="'\"日本\"'")
-    variables: dict[str, Any] = {"DATABASE_URL": render_url(database_url), name: value}
+    variables: dict[str, Any] = {"DATABASE_URL": render_url(database_url), "PYTHONIOENCODING": "latin-1"}
 
     result = brooq_worker("jobs", "--with", "payload", cwd=tmp_path, **variables)
 
@@ -67,7 +65,6 @@ def test_unencodable_text_is_printed(engine: Engine, database_url: URL, tmp_path
     assert len(result.out.splitlines()) == 3
 
 
-@pytest.mark.slow
 def test_broken_pipe_is_silent(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending", count=5_000)
 
@@ -85,7 +82,6 @@ def test_broken_pipe_is_silent(engine: Engine, database_url: URL, tmp_path: Path
         assert len(result.stdout.splitlines()) == 1
 
 
-@pytest.mark.slow
 def test_full_disk_is_reported(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending")
 
@@ -96,22 +92,3 @@ def test_full_disk_is_reported(engine: Engine, database_url: URL, tmp_path: Path
     )
 
     assert (result.code, result.err) == (1, "Error: No space left on device\n")
-
-
-def test_display_width_and_truncation() -> None:
-    assert (display_width("ab"), display_width("日本"), display_width("e\u0301")) == (2, 4, 1)
-    assert (truncate("abcdef", 6), truncate("abcdefg", 6), truncate("日本語日本", 6)) == ("abcdef", "abc...", "日...")
-    assert escape("a\x7f\x1b\u202e\n") == r"a\u007f\u001b\u202e\n"
-    assert escape("\udcff") == r"\udcff"
-
-
-def test_duration_formats() -> None:
-    durations = [
-        timedelta(milliseconds=1_234),
-        timedelta(seconds=59),
-        timedelta(hours=2, seconds=5),
-        timedelta(days=3, hours=4),
-    ]
-
-    assert [format_age(duration) for duration in [timedelta(0), *durations]] == ["0s", "1s", "59s", "2h", "3d"]
-    assert [format_value(duration) for duration in [timedelta(0), *durations]] == ["0s", "1.234s", "59s", "2h", "3d4h"]

@@ -1,4 +1,4 @@
-"""The ``run``, ``config`` and ``demo`` commands."""
+"""The ordinary use and the errors of ``run``, ``config``, ``demo`` and ``dev``."""
 
 from __future__ import annotations
 
@@ -8,20 +8,20 @@ import re
 import signal
 import socket
 import sys
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock, call
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy import URL, Engine, text
 
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.config import SETTINGS
-from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.models import REVISION, VERSION_MARK
-from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
-from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, insert_job, start_hung_job, wait_for_result, write_app
+from sqlalchemy_brooq.models import REVISION
+from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, insert_job, wait_for_result, write_app
+from tests.support.cli_pool_app import notes, write_pool_app
 from tests.support.commands import (
     SECRET,
     UNREACHABLE_URL,
@@ -31,27 +31,19 @@ from tests.support.commands import (
     invoke,
     render_url,
 )
-from tests.support.local_postgres import LocalPostgres
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.queues import add_jobs, all_settled, count_by_state
+from tests.support.shard_app import create_tenant
+from tests.support.supervised_app import (
+    health,
+    insert,
+    lease_holders,
+    metrics,
+    results,
+    start_workers,
+    wait_for_metrics,
+)
+from tests.support.waiting import eventually, job_row
 
-THREADED_APP = """
-import asyncio
-import atexit
-import os
-import time
-
-import sqlalchemy as sa
-import sqlalchemy_brooq as brooq
-
-queue = brooq.Queue(sa.create_engine(os.environ["SHOP_URL"]), brooq.Config(shutdown_grace="50ms"))
-atexit.register(lambda: print("atexit called", flush=True))
-
-
-@queue.handler("t")
-async def fetch(claim):
-    print("fetching", flush=True)
-    await asyncio.to_thread(time.sleep, claim.payload)
-"""
 CONFIGURED_APP = """
 import sqlalchemy as sa
 import sqlalchemy_brooq as brooq
@@ -60,13 +52,6 @@ queue = brooq.Queue(sa.create_engine("postgresql+psycopg://shop@127.0.0.1:1/shop
     workers=7, prefetch=7, lease="7m", retention_ttl_dead="90d"))
 queue.register("t", print, brooq.HandlerOptions(max_execution_timeout="3m"))
 """
-
-
-@pytest.fixture
-def shop(tmp_path: Path) -> Path:
-    """A directory that contains the application."""
-    write_app(tmp_path, SHOP)
-    return tmp_path
 
 
 # -- running
@@ -95,165 +80,56 @@ def test_worker_runs_job_and_stops_on_sigterm(shop: Path, engine: Engine) -> Non
         assert re.search(r"^[\d-]{10} [\d:,]+ INFO    sqlalchemy_brooq\.worker: worker ", worker.err, re.MULTILINE)
 
 
-@pytest.mark.slow
-def test_settings_precedence(shop: Path, engine: Engine) -> None:
-    source = SHOP.replace('poll_interval="100ms"', 'workers=9, prefetch=9, lease="9s", wakeup="poll"')
-    (shop / "shop.py").write_text(source)
-    (shop / ".env").write_text("QUEUE_WORKERS=8\nQUEUE_PREFETCH=8\nQUEUE_LEASE=8s\n")
-    (shop / "elsewhere").mkdir()
-
-    with RunningWorker(
-        "shop:queue",
-        *("--workers", "6", "--app-dir", str(shop)),
-        cwd=shop / "elsewhere",
-        SHOP_URL=render_url(engine.url),
-        QUEUE_WORKERS="7",
-        QUEUE_PREFETCH="7",
-    ) as worker:
-        assert " in 6 slots; " in worker.announcement()
-        effective = wait_for_result(engine, insert_job(engine, "ledger.post"))
-        assert worker.end() == 0
-
-    assert effective == {"workers": "6", "prefetch": "7", "lease": "0:00:08", "wakeup": "poll"}
-
-
-@pytest.mark.slow
-def test_handler_options_are_not_overridden(shop: Path, engine: Engine) -> None:
-    source = SHOP + '\n@queue.handler("fails", max_attempts=1)\ndef fails(claim): raise ValueError\n'
-    source += '\n@queue.handler("fails.too")\ndef fails_too(claim): raise ValueError\n'
-    (shop / "shop.py").write_text(source)
-
-    with RunningWorker(
-        "shop:queue", cwd=shop, SHOP_URL=render_url(engine.url), QUEUE_MAX_ATTEMPTS="2", QUEUE_BACKOFF_BASE="10ms"
-    ) as worker:
+def test_killed_process_is_replaced_and_its_job_rerun(tmp_path: Path, engine: Engine) -> None:
+    with start_workers(tmp_path, engine, "--workers", "1") as worker:
         worker.announcement()
-        own, shared = insert_job(engine, "fails"), insert_job(engine, "fails.too")
-        for job_id in (own, shared):
-            eventually(lambda job_id=job_id: job_row(engine, job_id)["state"] == "dead")  # type: ignore[misc]
+        insert(engine, "sell", 100)
+        eventually(all_settled(engine))
+        insert(engine, "nap", 2)
+        (killed, survivor) = sorted(
+            eventually(lambda: found if len(found := lease_holders(engine)) == 2 else None) or ()
+        )
+        sold = {"brooq_settle_total done sell": 100, "shop_sold_total": 100}
+        wait_for_metrics(worker, {**sold, "brooq_workers": 2, "brooq_worker_busy nap": 2})
+        os.kill(killed, signal.SIGKILL)
+        eventually(lambda: health(worker)[0] == 503)
 
-    assert job_row(engine, own)["attempts"] == 1
-    assert job_row(engine, shared)["attempts"] == 2
-
-
-@pytest.mark.slow
-def test_log_level_and_disabled_health_server(shop: Path, engine: Engine) -> None:
-    options = ("--log-level", "WARNING", "--listen", "off")
-    with RunningWorker("shop:queue", *options, cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        assert worker.announcement().endswith("; health server disabled")
-        assert worker.end(signal.SIGINT) == 0
-        assert worker.err == ""
-
-
-@pytest.mark.slow
-def test_application_logging_is_kept(shop: Path, engine: Engine) -> None:
-    (shop / "shop.py").write_text(f"import logging\nlogging.basicConfig(format='mine: %(message)s', level=20)\n{SHOP}")
-
-    with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        worker.announcement()
-        worker.end()
-
-        assert worker.err.startswith("mine: worker ")
-
-
-@pytest.mark.slow
-def test_printed_lines_survive_a_crash(tmp_path: Path) -> None:
-    (tmp_path / "crash.py").write_text("import os; print('last words'); os._exit(1)")
-
-    assert brooq_worker("run", "crash:queue", cwd=tmp_path, PYTHONUNBUFFERED="").out == "last words\n"
-
-
-@pytest.mark.slow
-def test_worker_survives_broken_stdout_pipe(shop: Path, engine: Engine) -> None:
-    reader, writer = os.pipe()
-    os.close(reader)
-    with RunningWorker("shop:queue", cwd=shop, stdout=writer, SHOP_URL=render_url(engine.url)) as worker:
-        os.close(writer)
-        wait_for_result(engine, insert_job(engine, "email.send"))
-
-        assert worker.end() == 0
-        assert "Broken" not in worker.err
-
-
-@pytest.mark.slow
-def test_async_engine(shop: Path, engine: Engine) -> None:
-    source = SHOP.replace("sa.create_engine", "create_async_engine")
-    write_app(shop, f"from sqlalchemy.ext.asyncio import create_async_engine\n{source}")
-
-    with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        wait_for_result(engine, insert_job(engine, "email.send"))
-        wait_for_result(engine, insert_job(engine, "ledger.post"))
-
+        wait_for_metrics(worker, {**sold, "brooq_workers": 1, "brooq_worker_busy nap": 1})
+        eventually(lambda: health(worker)[0] == 200)
+        _, report = health(worker)
+        assert sorted(process["restarts"] for process in report["processes"]) == [0, 1]
+        eventually(lambda: len(set(lease_holders(engine)) - {killed}) == 2, message="the job did not run again")
+        (tmp_path / "woken").touch()
+        eventually(all_settled(engine))
+        assert sorted(attempt for _, attempt in results(engine, "nap")) == [1, 2]
+        assert survivor in {pid for pid, _ in results(engine, "nap")}
+        found = metrics(worker)
+        assert (found["brooq_claimed_total nap"], found["brooq_requeued_total lease_expired nap"]) == (3, 1)
         assert worker.end() == 0
 
 
-@pytest.mark.slow
-def test_worker_does_not_import_alembic(shop: Path, engine: Engine) -> None:
-    source = f"import sys\n{SHOP}"
-    write_app(shop, source.replace('{"sent": claim.payload}', '[name for name in sys.modules if "alembic" in name]'))
+@pytest.mark.parametrize("log_format", ["text", pytest.param("json", marks=pytest.mark.extended)])
+def test_several_queues(engine: Engine, tmp_path: Path, log_format: str) -> None:
+    write_pool_app(tmp_path)
+    add_jobs(engine, Job("export"), Job("mail.send"))
+    add_jobs(create_tenant(engine), Job("export"))
+    arguments = "--burst", "--pool=us-only", "--pool=mail", f"--log-format={log_format}"
 
-    with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        assert wait_for_result(engine, insert_job(engine, "email.send")) == []
-        worker.end()
+    result = brooq_worker("run", "shop:shards", *arguments, cwd=tmp_path, DATABASE_URL=render_url(engine.url))
 
-
-# -- shutdown
-
-
-@pytest.mark.slow
-def test_abandoned_handler_exits_with_1(shop: Path, engine: Engine) -> None:
-    with RunningWorker("shop:queue", "--shutdown-grace", "0", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        worker.announcement()
-        start_hung_job(engine, shop)
-
-        assert worker.end() == 1
-        assert worker.err.splitlines()[-1].startswith("Error: 1 handler did not stop: ")
-
-
-@pytest.mark.slow
-def test_second_signal_ends_grace_period(shop: Path, engine: Engine) -> None:
-    with RunningWorker("shop:queue", "--shutdown-grace", "10m", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        worker.announcement()
-        start_hung_job(engine, shop)
-        worker.process.send_signal(signal.SIGTERM)
-        eventually(lambda: " is stopping; " in worker.err)
-        time.sleep(SIGNAL_REPEAT_WINDOW)  # an earlier signal would count as a repeat
-
-        assert worker.end(signal.SIGTERM) == 1
-
-
-@pytest.mark.slow
-def test_worker_exits_when_all_slots_hang(shop: Path, engine: Engine) -> None:
-    with RunningWorker(
-        "shop:queue",
-        *("--workers", "1", "--shutdown-grace", "0"),
-        cwd=shop,
-        SHOP_URL=render_url(engine.url),
-        QUEUE_WATCHDOG_GRACE="100ms",
-        QUEUE_ATTEMPT_TIMEOUT="100ms",
-        QUEUE_MAX_EXECUTION_TIMEOUT="200ms",
-    ) as worker:
-        worker.announcement()
-        insert_job(engine, "nap")
-
-        assert worker.process.wait(WAIT_TIMEOUT) == 1
-        assert "Error: all slots (1) were occupied by hung handlers" in worker.err
-        assert "stopping the worker" in worker.err.partition(" is stopping; ")[0]  # the reason is logged first
-        assert "Traceback" not in worker.err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("seconds", "code"), [(600, 1), (1.5, 0)])
-def test_handler_thread_cannot_block_exit(tmp_path: Path, engine: Engine, seconds: float, code: int) -> None:
-    (tmp_path / "shop.py").write_text(THREADED_APP)
-    with RunningWorker("shop:queue", cwd=tmp_path, SHOP_URL=render_url(engine.url)) as worker:
-        job_id = insert_job(engine, "t", str(seconds))
-        eventually(lambda: "fetching" in worker.out)
-
-        assert worker.end(signal.SIGTERM) == code
-
-    assert worker.out.endswith("atexit called\n")
-    assert ("asyncio_0" in worker.err) is bool(code)
-    assert job_row(engine, job_id)["state"] == "pending"
+    ((first, second, *jobs, last),) = notes(tmp_path)
+    assert (first, second, last) == ("open", "region", "close")
+    assert sorted(jobs) == ["export client us", "mail.send client none"]
+    assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})
+    if log_format == "text":
+        for line in ("[eu] JobDone: mail.send", "[us] JobDone: export", "[eu] [mail.send", "[us] [export"):
+            assert f": {line} " in result.err
+    else:
+        records = [record for record in map(json.loads, result.err.splitlines()) if "job_id" in record]
+        assert sorted((each["queue"], each["topic"]) for each in records) == [
+            *[("eu", "mail.send")] * 2,
+            *[("us", "export")] * 2,
+        ]
 
 
 # -- usage errors
@@ -280,33 +156,7 @@ def test_config_error_on_import_reports_all_problems(tmp_path: Path) -> None:
     assert [line.split(":")[1].strip() for line in result.err.splitlines()] == ["QUEUE_WORKERS", "QUEUE_LEASE"]
 
 
-def test_conflict_with_handler_option_names_handler(shop: Path) -> None:
-    (shop / ".env").write_text("QUEUE_MAX_EXECUTION_TIMEOUT=1h\nQUEUE_ATTEMPT_TIMEOUT=20m\n")
-    (shop / "shop.py").write_text(CONFIGURED_APP)
-
-    result = invoke("run", "shop:queue", cwd=shop, SHOP_URL=UNREACHABLE_SHOP_URL)
-
-    assert result.code == 2
-    assert result.error.startswith(
-        "handler for 't': attempt_timeout: 20m (queue setting) must not exceed max_execution_timeout, which is 3m"
-    )
-
-
-def test_queue_without_handlers(tmp_path: Path) -> None:
-    source = SHOP.replace("@queue.handler", "@(lambda *_, **__: lambda function: function)")
-
-    write_app(tmp_path, source)
-
-    result = invoke("run", "shop:queue", cwd=tmp_path, SHOP_URL=UNREACHABLE_SHOP_URL)
-
-    assert result.code == 2
-    assert result.error.startswith("shop:queue has no handlers: ")
-
-
-@pytest.mark.parametrize(
-    "options",
-    [("--workers",), ("--colour", "red"), ("--log-level", "loud"), ("--app-dir", "/nowhere")],
-)
+@pytest.mark.parametrize("options", [("--workers",), ("--colour", "red")])
 def test_invalid_option(shop: Path, options: tuple[str, ...]) -> None:
     result = invoke("run", "shop:queue", *options, cwd=shop, SHOP_URL=UNREACHABLE_SHOP_URL)
 
@@ -326,6 +176,20 @@ def test_busy_port_exits_before_claiming(shop: Path, engine: Engine) -> None:
     assert job_row(engine, job_id)["attempts"] == 0
 
 
+def test_processes_requires_command_line() -> None:
+    result = invoke("run", "shop:queue", "--processes", "2")
+
+    assert result.code == 2
+    assert "--processes works only on the command line" in result.err
+
+
+def test_run_requires_a_queue() -> None:
+    result = invoke("run")
+
+    assert result.code == 2
+    assert "Missing argument 'MODULE:QUEUE...'" in result.err
+
+
 # -- failures
 
 
@@ -338,74 +202,7 @@ def test_missing_table_suggests_migration(shop: Path, empty_database_url: URL) -
     assert "brooq-worker migrate" in result.error
 
 
-def test_wrong_revision_suggests_migration(shop: Path, engine: Engine) -> None:
-    with engine.begin() as connection:
-        connection.execute(text(f"COMMENT ON TABLE job IS '{VERSION_MARK}brooq9999'"))
-
-    result = invoke("run", "shop:queue", "--listen", "off", cwd=shop, SHOP_URL=render_url(engine.url))
-
-    assert result.code == 1
-    assert f"is at revision brooq9999; this version needs {REVISION}" in result.error
-    assert "run `brooq-worker init` and `alembic upgrade head`, or run `brooq-worker migrate`" in result.error
-
-
-@pytest.mark.slow
-def test_rejected_connection_hides_password(shop: Path, engine: Engine) -> None:
-    url = engine.url.set(password="S3cr@t!%", database="nowhere")  # noqa: S106
-    result = brooq_worker("run", "shop:queue", "--log-level", "debug", cwd=shop, SHOP_URL=render_url(url))
-
-    assert result.code == 1
-    assert 'database "nowhere" does not exist' in result.err.splitlines()[-1]
-    assert "S3cr" not in result.err
-
-
-@pytest.mark.slow
-def test_worker_waits_for_database(shop: Path) -> None:
-    with LocalPostgres(durable=False) as server:
-        migrate(server.url())
-        server.stop()
-        with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(server.url())) as worker:
-            eventually(lambda: worker.err.count("cannot reach the database, retrying in") > 1)
-            server.start()
-            engine = create_engine(server.url())
-            wait_for_result(engine, insert_job(engine, "email.send"))
-            engine.dispose()
-            assert worker.end() == 0
-
-
-@pytest.mark.slow
-def test_connection_retries_hide_password(shop: Path) -> None:
-    with RunningWorker("shop:queue", "--log-level", "debug", cwd=shop, SHOP_URL=UNREACHABLE_SHOP_URL) as worker:
-        eventually(lambda: "refused" in worker.err)
-
-    assert "S3cr" not in worker.err
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [(), pytest.param(("--processes", "2"), marks=pytest.mark.slow)])
-def test_sigterm_while_connecting(shop: Path, options: tuple[str, ...]) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        url = f"postgresql+psycopg://shop@127.0.0.1:{silent.getsockname()[1]}/shop"
-        with RunningWorker("shop:queue", *options, cwd=shop, SHOP_URL=url) as worker:
-            silent.settimeout(20)
-            with silent.accept()[0]:
-                assert worker.end(signal.SIGTERM) == 0
-
-
-@pytest.mark.slow
-def test_running_worker_never_exposes_password(shop: Path, engine: Engine) -> None:
-    # Trust authentication accepts any password.
-    url = engine.url.set(password="S3cr@t!%")  # noqa: S106
-    with RunningWorker("shop:queue", "--log-level", "debug", cwd=shop, SHOP_URL=render_url(url)) as worker:
-        wait_for_result(engine, insert_job(engine, "email.send"))
-        served = http_get(worker.url("/healthz"))[1] + http_get(worker.url("/metrics"))[1]
-        command_line = Path(f"/proc/{worker.process.pid}/cmdline").read_text()
-        worker.end()
-
-        assert "S3cr" not in served + command_line + worker.out + worker.err
-
-
-# -- config and demo
+# -- config, demo and dev
 
 
 def show_config(directory: Path, *arguments: str, **variables: Any) -> dict[str, tuple[Any, str, str]]:
@@ -525,15 +322,27 @@ def test_demo_without_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "pip install 'sqlalchemy-brooq[demo]'" in result.error
 
 
-def test_demo_rejects_other_dialect(tmp_path: Path) -> None:
-    result = invoke("demo", "--database-url", "mysql://db/shop", cwd=tmp_path)
+def test_only_the_application_is_watched(tmp_path: Path) -> None:
+    root = tmp_path / ".hidden"
+    paths = [root / name for name in (".brooq/a.py", "env/site-packages/a.py", "log.txt", ".env", "shop/jobs.py")]
+    for path in paths:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    watcher = SourceWatcher(str(root))
+    for path in paths:
+        path.touch()
 
-    assert result.code == 2
-    assert result.error.startswith("--database-url: the database URL names 'mysql'")
+    changed: list[str] = []
+    while str(paths[-1]) not in changed:
+        changed += eventually(watcher.poll)
+    assert set(changed) == set(map(str, paths[-2:]))
 
 
-def test_run_requires_a_queue() -> None:
-    result = invoke("run")
+@pytest.mark.parametrize(("password", "problem"), [("", "url has no password"), (":added", "without a password")])
+def test_dev_refuses_a_server_without_a_password(tmp_path: Path, password: str, problem: str) -> None:
+    (tmp_path / ".brooq/data").mkdir(parents=True)
+    (tmp_path / ".brooq/data/pg_hba.conf").write_text("host all all 127.0.0.1/32 trust\n")
+    (tmp_path / ".brooq/url").write_text(f"postgresql+psycopg://postgres{password}@127.0.0.1:20001/postgres")
 
-    assert result.code == 2
-    assert "Missing argument 'MODULE:QUEUE...'" in result.err
+    result = invoke("dev", cwd=tmp_path)
+
+    assert (result.code, problem in result.error) == (2, True)

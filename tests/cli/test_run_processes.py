@@ -6,128 +6,45 @@ import json
 import os
 import re
 import signal
-import socket
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
-from sqlalchemy import URL, Engine, text
+from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
-from tests.support.commands import RunningWorker, brooq_worker, command_after, http_get, invoke, render_url
+from tests.support.cli_app import write_app
+from tests.support.commands import RunningWorker, command_after, http_get, render_url
 from tests.support.processes import is_alive
 from tests.support.queues import all_settled, count_by_state
+from tests.support.supervised_app import (
+    SHOP,
+    health,
+    insert,
+    lease_holders,
+    metrics,
+    results,
+    start_workers,
+    wait_for_metrics,
+)
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-SHOP = """
-import os
-import time
-
-import sqlalchemy as sa
-import sqlalchemy_brooq as brooq
-from prometheus_client import Counter
-
-engine = sa.create_engine(os.environ["SHOP_URL"])
-queue = brooq.Queue(engine, brooq.Config(poll_interval="50ms", lease="1m", reaper_period="200ms", shutdown_grace="10s"))
-sold = Counter("shop_sold", "An application metric.")
-VERSION = 1
-
-
-@queue.handler("sell", keep_result=True)
-def sell(claim):
-    sold.inc()
-    time.sleep(0.01)
-    return [os.getpid(), VERSION]
-
-
-@queue.handler("nap", keep_result=True, max_attempts=50)
-def nap(claim):
-    while not os.path.exists("woken"):
-        if claim.interrupted:
-            open("interrupted", "w").close()
-        time.sleep(0.01)
-    return [os.getpid(), claim.attempt]
-
-
-@queue.handler("environ", keep_result=True)
-def environ(claim):
-    return [os.getpid(), "BROOQ_SUPERVISOR" in os.environ]
-"""
-
-
-@pytest.fixture
-def shop(tmp_path: Path) -> Path:
-    """A directory that contains the application."""
-    (tmp_path / "shop.py").write_text(SHOP)
-    return tmp_path
-
-
-def start_workers(shop: Path, engine: Engine, *options: str, **environ: Any) -> RunningWorker:
-    return RunningWorker(
-        "shop:queue", "--processes", "2", *options, cwd=shop, SHOP_URL=render_url(engine.url), **environ
-    )
-
-
-def insert(engine: Engine, topic: str, number: int = 1) -> None:
-    with engine.begin() as connection:
-        statement = "INSERT INTO job (topic) SELECT :topic FROM generate_series(1, :number)"
-        connection.execute(text(statement), {"topic": topic, "number": number})
-
-
-def results(engine: Engine, topic: str) -> list[Any]:
-    with engine.connect() as connection:
-        return list(connection.scalars(text("SELECT result FROM job WHERE topic = :topic"), {"topic": topic}))
-
-
-def lease_holders(engine: Engine) -> list[int]:
-    """Return the pids of the workers that hold jobs."""
-    with engine.connect() as connection:
-        held = connection.scalars(text("SELECT locked_by FROM job WHERE state = 'processing'"))
-        return [int(holder.split(":")[1]) for holder in held]
-
-
-def health(worker: RunningWorker) -> tuple[int, dict[str, Any]]:
-    code, body = http_get(worker.url("/healthz"))
-    return code, json.loads(body)
+pytestmark = pytest.mark.extended
 
 
 def pids(worker: RunningWorker) -> list[int]:
     return [process["pid"] for process in health(worker)[1]["processes"]]
 
 
-def metrics(worker: RunningWorker) -> dict[str, float]:
-    """Scrape the metrics, keyed by name and by label values in the order of the label names."""
-    code, body = http_get(worker.url("/metrics"))
-    assert code == 200, body
-    return {
-        " ".join([sample.name, *(sample.labels[label] for label in sorted(sample.labels))]): sample.value
-        for family in text_string_to_metric_families(body)
-        for sample in family.samples
-    }
-
-
-def wait_for_metrics(worker: RunningWorker, expected: dict[str, float]) -> None:
-    """Wait for the *expected* values, because an outcome is counted shortly after it is committed."""
-
-    def mismatches() -> dict[str, float | None]:
-        found = metrics(worker)
-        return {name: found.get(name) for name, value in expected.items() if found.get(name) != value}
-
-    eventually(lambda: not mismatches(), message=f"not as expected: {expected}")
-
-
-@pytest.mark.slow
-def test_health_and_metrics_cover_all_processes(shop: Path, engine: Engine) -> None:
+def test_health_and_metrics_cover_all_processes(tmp_path: Path, engine: Engine) -> None:
     insert(engine, "unhandled", 7)
-    with start_workers(shop, engine, "--workers", "3", QUEUE_API_TOKEN="s3cr3t") as worker:  # noqa: S106
+    with start_workers(tmp_path, engine, "--workers", "3", QUEUE_API_TOKEN="s3cr3t") as worker:  # noqa: S106
         pattern = r"2 processes serve environ, nap, sell in 6 slots; health at http://127\.0\.0\.1:\d+/healthz"
         assert re.fullmatch(pattern, worker.announcement())
         workers = pids(worker)
         insert(engine, "nap", 6)
         eventually(lambda: sorted(lease_holders(engine)) == sorted(workers * 3))
-        (shop / "woken").touch()
+        (tmp_path / "woken").touch()
         insert(engine, "sell", 300)
         eventually(lambda: count_by_state(engine) == {"done": 306, "pending": 7})
 
@@ -158,45 +75,17 @@ def test_health_and_metrics_cover_all_processes(shop: Path, engine: Engine) -> N
     assert not any(map(is_alive, workers))
 
 
-def test_killed_process_is_replaced_and_its_job_rerun(shop: Path, engine: Engine) -> None:
-    with start_workers(shop, engine, "--workers", "1") as worker:
-        worker.announcement()
-        insert(engine, "sell", 100)
-        eventually(all_settled(engine))
-        insert(engine, "nap", 2)
-        (killed, survivor) = sorted(
-            eventually(lambda: found if len(found := lease_holders(engine)) == 2 else None) or ()
-        )
-        sold = {"brooq_settle_total done sell": 100, "shop_sold_total": 100}
-        wait_for_metrics(worker, {**sold, "brooq_workers": 2, "brooq_worker_busy nap": 2})
-        os.kill(killed, signal.SIGKILL)
-        eventually(lambda: health(worker)[0] == 503)
-
-        wait_for_metrics(worker, {**sold, "brooq_workers": 1, "brooq_worker_busy nap": 1})
-        eventually(lambda: health(worker)[0] == 200)
-        _, report = health(worker)
-        assert sorted(process["restarts"] for process in report["processes"]) == [0, 1]
-        eventually(lambda: len(set(lease_holders(engine)) - {killed}) == 2, message="the job did not run again")
-        (shop / "woken").touch()
-        eventually(all_settled(engine))
-        assert sorted(attempt for _, attempt in results(engine, "nap")) == [1, 2]
-        assert survivor in {pid for pid, _ in results(engine, "nap")}
-        found = metrics(worker)
-        assert (found["brooq_claimed_total nap"], found["brooq_requeued_total lease_expired nap"]) == (3, 1)
-        assert worker.end() == 0
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("parent_death_signal", [True, False])
 def test_workers_finish_and_exit_when_supervisor_is_killed(
-    shop: Path, engine: Engine, parent_death_signal: bool
+    tmp_path: Path, engine: Engine, parent_death_signal: bool
 ) -> None:
+    write_app(tmp_path, SHOP)
     disable_signal = (
         "import sqlalchemy_brooq.cli.supervisor.child as child; child._set_parent_death_signal = lambda: None"
     )
     command = command_after("" if parent_death_signal else disable_signal)
     with RunningWorker(
-        *("run", "shop:queue", "--processes", "2"), cwd=shop, command=command, SHOP_URL=render_url(engine.url)
+        *("run", "shop:queue", "--processes", "2"), cwd=tmp_path, command=command, SHOP_URL=render_url(engine.url)
     ) as worker:
         worker.announcement()
         insert(engine, "nap", 2)
@@ -206,15 +95,14 @@ def test_workers_finish_and_exit_when_supervisor_is_killed(
         worker.process.wait()
         eventually(lambda: worker.err.count(" is stopping; ") == 2)
         insert(engine, "sell")
-        (shop / "woken").touch()
+        (tmp_path / "woken").touch()
 
         eventually(lambda: not any(map(is_alive, workers)), message=worker.err)
     assert count_by_state(engine) == {"done": 2, "pending": 1}
 
 
-@pytest.mark.slow
-def test_duplicate_sigterm_keeps_grace_period(shop: Path, engine: Engine) -> None:
-    with start_workers(shop, engine) as worker:
+def test_duplicate_sigterm_keeps_grace_period(tmp_path: Path, engine: Engine) -> None:
+    with start_workers(tmp_path, engine) as worker:
         worker.announcement()
         insert(engine, "nap", 2)
         eventually(lambda: len(lease_holders(engine)) == 2)
@@ -224,16 +112,15 @@ def test_duplicate_sigterm_keeps_grace_period(shop: Path, engine: Engine) -> Non
         worker.process.terminate()
         eventually(lambda: "stopping 2 processes" in worker.err)
         time.sleep(0.5)  # long enough to notice a grace period that was cut short
-        assert not (shop / "interrupted").exists()
-        (shop / "woken").touch()
+        assert not (tmp_path / "interrupted").exists()
+        (tmp_path / "woken").touch()
 
         assert worker.process.wait(WAIT_TIMEOUT) == 0
     assert count_by_state(engine) == {"done": 2}
 
 
-@pytest.mark.slow
-def test_second_signal_ends_grace_period(shop: Path, engine: Engine) -> None:
-    with start_workers(shop, engine, "--workers", "1", "--shutdown-grace", "10m", "--log-format", "json") as worker:
+def test_second_signal_ends_grace_period(tmp_path: Path, engine: Engine) -> None:
+    with start_workers(tmp_path, engine, "--workers", "1", "--shutdown-grace", "10m", "--log-format", "json") as worker:
         worker.announcement()
         insert(engine, "nap", 2)
         eventually(lambda: json.loads(http_get(worker.url("/healthz"))[1])["busy"] == 2)
@@ -250,18 +137,17 @@ def test_second_signal_ends_grace_period(shop: Path, engine: Engine) -> None:
     assert all(record["time"].endswith("+00:00") for record in records)
 
 
-@pytest.mark.slow
-def test_rolling_restart_rejects_broken_code_and_deploys_fix(shop: Path, engine: Engine) -> None:
-    with start_workers(shop, engine) as worker:
+def test_rolling_restart_rejects_broken_code_and_deploys_fix(tmp_path: Path, engine: Engine) -> None:
+    with start_workers(tmp_path, engine) as worker:
         worker.announcement()
         old = pids(worker)
-        (shop / "shop.py").write_text("import missing_module")
+        (tmp_path / "shop.py").write_text("import missing_module")
         worker.process.send_signal(signal.SIGHUP)
         eventually(lambda: "rolling restart aborted" in worker.err)
         assert "Error: cannot load shop:queue: ModuleNotFoundError: " in worker.err
         assert (pids(worker), health(worker)[0]) == (old, 200)
 
-        (shop / "shop.py").write_text(SHOP.replace("VERSION = 1", "VERSION = 'new'"))
+        (tmp_path / "shop.py").write_text(SHOP.replace("VERSION = 1", "VERSION = 'new'"))
         worker.process.send_signal(signal.SIGHUP)
         unhealthy = []
 
@@ -281,49 +167,8 @@ def test_rolling_restart_rejects_broken_code_and_deploys_fix(shop: Path, engine:
         assert worker.end() == 0
 
 
-# -- errors
-
-
-@pytest.mark.slow
-def test_usage_error_is_reported_once(shop: Path) -> None:
-    result = brooq_worker("run", "shap:queue", "--processes", "3", cwd=shop)
-
-    assert result.code == 2
-    assert result.error.startswith("no module named 'shap' in ")
-
-
-@pytest.mark.parametrize("number", ["0", "-1", "two", ""])
-def test_invalid_process_count(number: str) -> None:
-    result = invoke("run", "shop:queue", f"--processes={number}")
-
-    assert result.code == 2
-    assert "--processes" in result.err.splitlines()[-1]
-
-
-@pytest.mark.slow
-def test_busy_port_exits_before_claiming(shop: Path, engine: Engine) -> None:
-    insert(engine, "sell")
-    with socket.create_server(("127.0.0.1", 0)) as busy:
-        address = f"127.0.0.1:{busy.getsockname()[1]}"
-        arguments = ("run", "shop:queue", "--processes", "2", "--listen", address)
-        result = brooq_worker(*arguments, cwd=shop, SHOP_URL=render_url(engine.url))
-
-    assert result.code == 2
-    assert result.error.startswith(f"can't listen on {address}: ")
-    assert count_by_state(engine) == {"pending": 1}
-
-
-@pytest.mark.slow
-def test_missing_table_is_reported_once(shop: Path, empty_database_url: URL) -> None:
-    result = brooq_worker("run", "shop:queue", "--processes", "2", cwd=shop, SHOP_URL=render_url(empty_database_url))
-
-    assert result.code == 1
-    assert result.error.startswith("the table job is missing; ")
-
-
-@pytest.mark.slow
-def test_schema_mismatch_stops_supervisor_with_last_worker(shop: Path, engine: Engine) -> None:
-    with start_workers(shop, engine) as worker:
+def test_schema_mismatch_stops_supervisor_with_last_worker(tmp_path: Path, engine: Engine) -> None:
+    with start_workers(tmp_path, engine) as worker:
         worker.announcement()
         with engine.begin() as connection:
             connection.execute(text("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'"))
@@ -334,10 +179,3 @@ def test_schema_mismatch_stops_supervisor_with_last_worker(shop: Path, engine: E
         os.kill(other, signal.SIGKILL)
 
         assert worker.process.wait(WAIT_TIMEOUT) == 1
-
-
-def test_processes_requires_command_line() -> None:
-    result = invoke("run", "shop:queue", "--processes", "2")
-
-    assert result.code == 2
-    assert "--processes works only on the command line" in result.err

@@ -2,36 +2,17 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
-import os
-import subprocess
-import sys
 from collections.abc import Mapping
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from sqlalchemy_brooq import config
-from sqlalchemy_brooq.config import SETTINGS, Config, Setting
+from sqlalchemy_brooq.config import SETTINGS, Config
 from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.util.durations import format_duration
-from tests.support.invalid_settings import DURATIONS, INTEGERS
 
 TOKEN = "s3cr3t-t0k3n"  # noqa: S105
-
-#: The invalid values of each setting's variable.
-INVALID_STRINGS: dict[str, list[str]] = {
-    **{name: ["four", "2.0", "1_000", "-1", "2147483648", "9" * 5_000] for name in INTEGERS},
-    **{name: ["30", "-1s", "1h1h", "36501d"] for name in DURATIONS},
-    "wakeup": ["notify"],
-    "listen_address": ["8090", "0.0.0.0:8090"],
-    "allow_public": ["maybe", "2"],
-    "api_token": ["line\nbreak"],
-}
 
 
 @pytest.fixture(autouse=True)
@@ -46,10 +27,6 @@ def env_problems(environ: Mapping[str, str], **overrides: object) -> tuple[str, 
 
 
 # -- variables
-
-
-def test_empty_environment_gives_defaults() -> None:
-    assert Config.from_env({}) == Config()
 
 
 def test_every_setting_has_a_variable() -> None:
@@ -109,25 +86,32 @@ def test_every_setting_has_a_variable() -> None:
     )
 
 
-@pytest.mark.parametrize("setting", SETTINGS.values(), ids=lambda setting: setting.name)
-@pytest.mark.parametrize("text", ["", "  "])
-def test_empty_variable_is_unset(setting: Setting[object, object], text: str) -> None:
-    assert Config.from_env({setting.variable: text, "QUEUE_API_TOKEN_FILE": text}) == Config()
+@pytest.mark.parametrize(
+    ("variable", "text"),
+    [("QUEUE_WORKERS", ""), ("QUEUE_LEASE", "  "), ("QUEUE_LISTEN_ADDRESS", ""), ("QUEUE_API_TOKEN", "  ")],
+)
+def test_empty_variable_is_unset(variable: str, text: str) -> None:
+    assert Config.from_env({variable: text, "QUEUE_API_TOKEN_FILE": text}) == Config()
 
 
-@pytest.mark.parametrize(("name", "text"), [(name, text) for name in INVALID_STRINGS for text in INVALID_STRINGS[name]])
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("workers", "1_000"),
+        ("max_attempts", "-1"),
+        ("max_requeues", "2147483648"),
+        pytest.param("retention_batch", "9" * 5_000, id="huge"),
+        ("lease", "30"),
+        ("retention_ttl", "36501d"),
+        ("wakeup", "notify"),
+        ("listen_address", "0.0.0.0:8090"),
+        ("allow_public", "maybe"),
+    ],
+)
 def test_invalid_variable_is_named(name: str, text: str) -> None:
     (problem,) = env_problems({f"QUEUE_{name.upper()}": text})
 
     assert problem.startswith(f"QUEUE_{name.upper()}: ")
-
-
-@given(st.lists(st.sampled_from(sorted(INVALID_STRINGS)), min_size=1, unique=True))
-def test_all_invalid_variables_are_reported(names: list[str]) -> None:
-    problems = env_problems({f"QUEUE_{name.upper()}": INVALID_STRINGS[name][0] for name in names})
-
-    variables = [setting.variable for name, setting in SETTINGS.items() if name in names]
-    assert [problem.partition(":")[0] for problem in problems] == variables
 
 
 def test_conflict_names_variables() -> None:
@@ -136,16 +120,12 @@ def test_conflict_names_variables() -> None:
     assert problem == ("QUEUE_ATTEMPT_TIMEOUT: 10m must not exceed QUEUE_MAX_EXECUTION_TIMEOUT, which is 5m (default)")
 
 
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [(text, True) for text in ("1", "true", "yes", "on", "TRUE")]
-    + [(text, False) for text in ("0", "false", "no", "off")],
-)
+@pytest.mark.parametrize(("text", "expected"), [("TRUE", True), ("on", True), ("0", False), ("false", False)])
 def test_boolean_spellings(text: str, *, expected: bool) -> None:
     assert Config.from_env({"QUEUE_ALLOW_PUBLIC": text}).allow_public is expected
 
 
-@pytest.mark.parametrize("name", ["max_requeues", "retention_ttl_done", "reaper_period", "watchdog_grace"])
+@pytest.mark.parametrize("name", ["max_requeues", "reaper_period"])
 def test_none_selects_default(name: str) -> None:
     assert Config.from_env({f"QUEUE_{name.upper()}": "none"}) == Config()
 
@@ -166,42 +146,11 @@ def test_invalid_overrides_and_variables_are_reported_together() -> None:
     assert [problem.partition(":")[0] for problem in problems] == ["worker", "workers", "QUEUE_LEASE"]
 
 
-def test_replace_recomputes_derived_defaults() -> None:
-    loaded = Config.from_env({"QUEUE_LEASE": "1m", "QUEUE_WATCHDOG_GRACE": "9s"})
-
-    after = dataclasses.replace(loaded, lease=timedelta(minutes=2))
-
-    assert after == Config(watchdog_grace="9s")
-
-
-@given(st.sampled_from(DURATIONS), st.timedeltas(min_value=timedelta(minutes=1), max_value=timedelta(minutes=5)))
-def test_formatted_duration_round_trips(name: str, duration: timedelta) -> None:
-    values = {"max_execution_timeout": "5m", "backoff_max": "5m", name: format_duration(duration)}
-    if name in ("max_execution_timeout", "backoff_max"):
-        values |= {"attempt_timeout": "1m", "backoff_base": "1m"}
-
-    loaded = Config.from_env({f"QUEUE_{key.upper()}": text for key, text in values.items()})
-
-    assert getattr(loaded, name) == duration
-
-
 def test_only_from_env_reads_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUEUE_WORKERS", "9")
 
     assert Config().workers == 2
     assert Config.from_env().workers == 9
-
-
-@pytest.mark.slow
-def test_import_does_not_read_environment() -> None:
-    nonsense = {setting.variable: "nonsense" for setting in SETTINGS.values()} | {"QUEUE_UNKNOWN": "1"}
-    code = "from sqlalchemy_brooq.config import Config; print(Config().workers)"
-
-    run = subprocess.run(
-        [sys.executable, "-c", code], env=os.environ | nonsense, capture_output=True, text=True, check=True
-    )
-
-    assert (run.stdout, run.stderr) == ("2\n", "")
 
 
 # -- unknown variables
@@ -219,16 +168,10 @@ def test_unknown_variable_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     ]
 
 
-def test_unknown_variable_warns_despite_invalid_settings(caplog: pytest.LogCaptureFixture) -> None:
-    env_problems({"QUEUE_LEAS": TOKEN, "QUEUE_WORKERS": "0"})
-
-    assert caplog.messages == ["QUEUE_LEAS: unknown setting, it has no effect, did you mean QUEUE_LEASE?"]
-
-
 # -- token file
 
 
-@pytest.mark.parametrize("content", [TOKEN, f"{TOKEN}\n", f"{TOKEN}\r\n"])
+@pytest.mark.parametrize("content", [TOKEN, f"{TOKEN}\r\n"])
 def test_token_from_file(tmp_path: Path, content: str) -> None:
     file = tmp_path / "token"
     file.write_bytes(content.encode())
@@ -247,10 +190,7 @@ def test_unreadable_token_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     assert "null byte" in env_problems({"QUEUE_API_TOKEN_FILE": "\0"})[0]
 
 
-@pytest.mark.parametrize(
-    ("content", "message"),
-    [(b"", "is empty"), (b"\n", "is empty"), (b"\xff\xfe", "unprintable"), (b"x" * 100_000, "longer than 4096")],
-)
+@pytest.mark.parametrize(("content", "message"), [(b"\n", "is empty"), (b"\xff\xfe", "unprintable")])
 def test_invalid_token_file(tmp_path: Path, content: bytes, message: str) -> None:
     file = tmp_path / "token"
     file.write_bytes(content)

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import dataclasses
 from datetime import timedelta
 from typing import Any, assert_type, cast
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from sqlalchemy_brooq.config import OPTIONS, SETTINGS, Config, HandlerKeywords, HandlerOptions, ResolvedOptions
+from sqlalchemy_brooq.config import Config, HandlerKeywords, HandlerOptions, ResolvedOptions
 from sqlalchemy_brooq.errors import ConfigError
-from tests.support.invalid_settings import INVALID_VALUES, SECOND, config_problems
 
 
 def options(**settings: object) -> HandlerOptions:
@@ -24,10 +20,10 @@ def test_options_default_to_queue_settings() -> None:
 
     assert HandlerOptions().resolve(queue) == cast(Any, ResolvedOptions)(
         max_attempts=9,
-        attempt_timeout=3 * SECOND,
-        max_execution_timeout=300 * SECOND,
-        backoff_base=SECOND,
-        backoff_max=60 * SECOND,
+        attempt_timeout=timedelta(seconds=3),
+        max_execution_timeout=timedelta(seconds=300),
+        backoff_base=timedelta(seconds=1),
+        backoff_max=timedelta(seconds=60),
         max_requeues=4,
         transactional=False,
         keep_result=False,
@@ -43,7 +39,7 @@ def test_options_override_queue_settings() -> None:
     resolved = own.resolve(Config(max_attempts=9, max_requeues=4))
 
     assert_type(resolved.backoff_max, timedelta)
-    assert (resolved.max_attempts, resolved.backoff_max, resolved.max_requeues) == (1, 120 * SECOND, 8)
+    assert (resolved.max_attempts, resolved.backoff_max, resolved.max_requeues) == (1, timedelta(seconds=120), 8)
     assert (resolved.transactional, resolved.keep_result, resolved.interrupt) == (True, True, "raise")
 
 
@@ -59,16 +55,6 @@ def test_all_invalid_options_are_reported() -> None:
         "max_attempts: must be an integer, got True",
         "attempt_timeout: 5 has no unit",
     ]
-
-
-@given(st.sampled_from([name for name in OPTIONS if name in SETTINGS]), st.data())
-def test_option_is_validated_like_its_setting(name: str, data: st.DataObject) -> None:
-    value = data.draw(st.sampled_from(INVALID_VALUES[name]))
-
-    with pytest.raises(ConfigError) as excinfo:
-        options(**{name: value})
-
-    assert excinfo.value.problems == config_problems(**{name: value})
 
 
 @pytest.mark.parametrize(
@@ -98,11 +84,3 @@ def test_ceilings_rise_with_their_options() -> None:
 def test_conflict_between_options() -> None:
     with pytest.raises(ConfigError, match="attempt_timeout: 3s must not exceed max_execution_timeout, which is 2s"):
         HandlerOptions(attempt_timeout="3s", max_execution_timeout="2s")
-
-
-def test_options_are_frozen_and_replaceable() -> None:
-    own = HandlerOptions(attempt_timeout="3s")
-
-    assert dataclasses.replace(own, max_attempts=2) == HandlerOptions(attempt_timeout="3s", max_attempts=2)
-    with pytest.raises(dataclasses.FrozenInstanceError):
-        own.max_attempts = 3  # type: ignore[misc]

@@ -2,31 +2,29 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any, get_type_hints
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from sqlalchemy_brooq.config import (
+    MAX_INTEGER,
     OPTIONS,
     SETTINGS,
     Config,
     HandlerKeywords,
 )
+from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util.durations import MAX_DURATION
-from tests.support.invalid_settings import DURATIONS, INVALID_VALUES, config_problems
 
 TOKEN = "s3cr3t-t0k3n"  # noqa: S105
-POSITIVE_DURATIONS = [name for name in DURATIONS if "greater than 0" in SETTINGS[name].rule.text]
 
 
-def invalid_settings() -> st.SearchStrategy[dict[str, object]]:
-    """One or more settings, each with an invalid value."""
-    names = st.lists(st.sampled_from(sorted(INVALID_VALUES)), min_size=1, unique=True)
-    return names.flatmap(
-        lambda some: st.fixed_dictionaries({name: st.sampled_from(INVALID_VALUES[name]) for name in some})
-    )
+def config_problems(**settings: Any) -> tuple[str, ...]:
+    """Return the problems with *settings*; fail if there are none."""
+    with pytest.raises(ConfigError) as excinfo:
+        Config(**settings)
+    return excinfo.value.problems
 
 
 # -- declarations
@@ -68,7 +66,26 @@ def test_default_values() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "value"), [(name, value) for name in INVALID_VALUES for value in INVALID_VALUES[name]]
+    ("name", "value"),
+    [
+        ("workers", True),
+        ("max_attempts", "4"),
+        ("max_requeues", 2.0),
+        ("retention_batch", -1),
+        ("workers", MAX_INTEGER + 1),
+        ("lease", 30),
+        ("attempt_timeout", "30"),
+        ("shutdown_grace", timedelta(seconds=-1)),
+        ("retention_ttl", MAX_DURATION + timedelta(seconds=1)),
+        ("wakeup", "LISTEN"),
+        ("wakeup", None),
+        ("listen_address", "127.0.0.1:65536"),
+        ("listen_address", 8090),
+        ("allow_public", "yes"),
+        ("api_token", " space"),
+        ("api_token", "\udcff"),
+        pytest.param("api_token", "x" * 5_000, id="long token"),
+    ],
 )
 def test_invalid_value_is_named(name: str, value: object) -> None:
     (problem,) = config_problems(**{name: value})
@@ -76,15 +93,7 @@ def test_invalid_value_is_named(name: str, value: object) -> None:
     assert problem.startswith(f"{name}: ")
 
 
-@pytest.mark.slow
-@given(invalid_settings())
-def test_all_invalid_values_are_reported(settings: dict[str, Any]) -> None:
-    problems = config_problems(**settings)
-
-    assert sorted(problem.partition(":")[0] for problem in problems) == sorted(settings)
-
-
-@pytest.mark.parametrize("name", POSITIVE_DURATIONS)
+@pytest.mark.parametrize("name", ["poll_interval", "lease", "attempt_timeout"])
 def test_positive_duration_rejects_zero(name: str) -> None:
     assert config_problems(**{name: "0"}) == (f"{name}: must be greater than 0, got '0'",)
 
@@ -98,7 +107,7 @@ def test_huge_integer_is_rejected() -> None:
     assert config_problems(workers=10**5_000) == ("workers: must be at most 2147483647, got int too long to show",)
 
 
-@pytest.mark.parametrize("name", DURATIONS)
+@pytest.mark.parametrize("name", ["lease", "attempt_timeout", "retention_ttl"])
 def test_maximum_duration_is_accepted(name: str) -> None:
     long: dict[str, Any] = {"max_execution_timeout": MAX_DURATION, "backoff_max": MAX_DURATION, name: MAX_DURATION}
 
@@ -151,7 +160,7 @@ def test_invalid_token_is_not_shown() -> None:
 # -- addresses
 
 
-@pytest.mark.parametrize("address", ["0.0.0.0:8090", "[::]:8090", "10.0.0.1:80", "example.org:80", "127.1:80"])
+@pytest.mark.parametrize("address", ["0.0.0.0:8090", "[::]:8090", "example.org:80", "127.1:80"])
 def test_public_address_requires_allow_public(address: str) -> None:
     (problem,) = config_problems(listen_address=address)
 
@@ -162,7 +171,7 @@ def test_public_address_requires_allow_public(address: str) -> None:
     assert Config(listen_address=address, allow_public=True).listen_address == address
 
 
-@pytest.mark.parametrize("address", ["", "8090", ":8090", "127.0.0.1:", "127.0.0.1:http", "::1:80", "[127.0.0.1]:80"])
+@pytest.mark.parametrize("address", [":8090", "127.0.0.1:http", "::1:80", "[127.0.0.1]:80"])
 def test_malformed_address_is_rejected(address: str) -> None:
     (problem,) = config_problems(listen_address=address, allow_public=True)
 

@@ -25,8 +25,7 @@ from tests.support.queues import add_jobs, all_settled, fast_config
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("log_level", [logging.ERROR, pytest.param(logging.CRITICAL, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("log_level", [logging.ERROR, pytest.param(logging.CRITICAL, marks=pytest.mark.extended)])
 def test_one_redacted_event_per_failure(engine: Engine, log_level: int) -> None:
     secret = uuid4().hex
     failures = {

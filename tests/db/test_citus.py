@@ -45,8 +45,8 @@ REPEATS: Final = 15
 """Enough executions for the driver to prepare a statement, and for the server to try a generic plan."""
 
 pytestmark = [
-    pytest.mark.skipif(not CITUS_URL, reason="BROOQ_TEST_CITUS_URL is not set"),
     pytest.mark.slow,
+    pytest.mark.skipif(not CITUS_URL, reason="BROOQ_TEST_CITUS_URL is not set"),
     pytest.mark.xdist_group("citus"),
 ]
 

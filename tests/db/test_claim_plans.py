@@ -16,6 +16,9 @@ from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore, claim_parameters, request_parameters
 from tests.support.plans import PLAN_CACHE_MODES, Plan, explain
 
+pytestmark = pytest.mark.extended
+
+
 MANY_TOPICS: Final = [f"served-{n}" for n in range(200)]
 BACKLOG_SIZE: Final = 200_000
 """Enough jobs to fill about ten times the pages that a claim may read."""
@@ -91,7 +94,6 @@ def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) ->
         assert_claim_is_cheap(connection, ["served-0", "served-1"], limit=120)  # it reads about 100 pages
 
 
-@pytest.mark.slow
 def test_claim_skips_finished_jobs(history: Connection) -> None:
     add(history, "served", 10)
 
@@ -99,7 +101,6 @@ def test_claim_skips_finished_jobs(history: Connection) -> None:
     assert_claim_is_cheap(history, ["nothing-0"], rows=0)
 
 
-@pytest.mark.slow
 def test_claim_skips_backlog_of_other_topics(history: Connection) -> None:
     add(history, "other", BACKLOG_SIZE, topics=20, at="-1 day")
     history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', 0)"))
@@ -109,7 +110,6 @@ def test_claim_skips_backlog_of_other_topics(history: Connection) -> None:
     assert_claim_is_cheap(history, MANY_TOPICS, limit=1_000)
 
 
-@pytest.mark.slow
 def test_claim_skips_scheduled_jobs(history: Connection) -> None:
     add(history, "served", BACKLOG_SIZE, topics=20, at="1 day")
     add(history, "served", 10)
@@ -119,13 +119,11 @@ def test_claim_skips_scheduled_jobs(history: Connection) -> None:
     assert_claim_is_cheap(history, ["served-5"], rows=0)
 
 
-@pytest.mark.slow
 def test_claim_with_many_busy_topics(history: Connection) -> None:
     add(history, "served", 10_000, topics=50)
     assert_claim_is_cheap(history, MANY_TOPICS, limit=1_000)
 
 
-@pytest.mark.slow
 def test_claim_with_many_idle_topics(history: Connection) -> None:
     history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', -2)"))
     assert_claim_is_cheap(history, MANY_TOPICS)
@@ -133,7 +131,6 @@ def test_claim_with_many_idle_topics(history: Connection) -> None:
 
 
 @pytest.mark.parametrize("analyzed", ["never", "empty", "before", "after"])
-@pytest.mark.slow
 def test_worker_skips_dead_rows_under_snapshot(engine: Engine, analyzed: str) -> None:
     def analyze(when: str) -> None:
         if analyzed == when:

@@ -16,6 +16,8 @@ from tests.support.commands import invoke
 from tests.support.queues import count_by_state
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 
 def apply_later_revision(engine: Engine, mark: str = f"brooq0099 (compatible with {NEWEST})") -> None:
     run_sql(engine, "ALTER TABLE job ADD note text, ADD weight int NOT NULL DEFAULT 1, SET (fillfactor = 80)")

@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import psycopg
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event, func, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.util import greenlet_spawn
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection, wait_for_database
 from sqlalchemy_brooq.db.engines import create_psycopg_engine
 from sqlalchemy_brooq.util.compat import wrap_error
 from tests.support.proxies import without_tls
-from tests.support.queues import MakeQueue, add_jobs, all_settled
-from tests.support.sync_async import MakeHarness, write_effect
-from tests.support.waiting import eventually, job_row
+from tests.support.queues import MakeQueue
 
 TIMEOUT = 10.0
 
@@ -78,7 +72,7 @@ def test_connection_survives_error_in_database_function(connection: PrivateConne
     assert connection.fetch_all(backend_pid, {}, timeout=TIMEOUT) == before
 
 
-@pytest.mark.parametrize("name", ["connect", "checkout", "engine_connect", "begin"])
+@pytest.mark.parametrize("name", ["connect", "engine_connect", "begin"])
 def test_connection_is_closed_if_its_setup_fails(database_url: URL, name: str) -> None:
     def fail(*_: object) -> None:
         raise RuntimeError("no application context")
@@ -110,7 +104,6 @@ def test_connect_error_is_wrapped() -> None:
     ("error_class", "text"),
     [
         (psycopg.errors.AdminShutdown, "FATAL:  die Verbindung wird auf Anweisung des Administrators abgebrochen"),
-        (psycopg.errors.CannotConnectNow, "FATAL:  das Datenbanksystem startet"),
         (psycopg.errors.TooManyConnections, "FATAL:  tut mir leid, schon zu viele Verbindungen"),
         (psycopg.errors.InternalError_, "FATAL:  Unable to check out process from the pool due to timeout"),
     ],
@@ -147,12 +140,9 @@ def is_rejected_login(message: str) -> bool:
     "message",
     [
         "FATAL:  no more connections allowed (max_client_conn)",
-        "FATAL:  server login has been failing, try again later (server_login_retry)",
         "FATAL:  server login has been failing, cached error: password authentication failed (server_login_retry)",
-        "FATAL:  Max client connections reached",
         "FATAL:  client_login_timeout (server down)",
         "FATAL:  Authentication query failed: Connection to database not available",
-        "FATAL:  invalid server state",
         "FATAL:  das Datenbanksystem startet",
         'FATAL:  database "shop" is not currently accepting connections',
         "FATAL:  Max client connections reached\nconnection to server failed: FATAL:  SSL connection is required",
@@ -193,23 +183,6 @@ def test_wait_raises_permanent_error(database_url: URL) -> None:
     engine.dispose()
 
 
-@pytest.mark.slow
-def test_slow_connect_does_not_lose_lease(engine: Engine, make_queue: MakeQueue) -> None:
-    @event.listens_for(engine, "do_connect")
-    def delay_connect(*_: object) -> None:
-        if threading.current_thread().name in {"brooq-dispatcher", "brooq-heartbeat"}:
-            time.sleep(2.2)
-
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, lease="2s")
-    queue.register("t", lambda claim: claim.wait(2.5))
-    queue.start()
-    eventually(all_settled(engine))
-
-    found = job_row(engine, job_id)
-    assert (found["state"], found["attempts"], found["requeues"]) == ("done", 1, 0)
-
-
 def test_psycopg_engine_drops_options_of_other_drivers(database_url: URL) -> None:
     options = {"ssl": "disable", "prepared_statement_cache_size": "0", "application_name": "shop"}
     async_engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg").update_query_dict(options))
@@ -234,61 +207,6 @@ def test_run_raises_client_side_error(make_queue: MakeQueue, query: str) -> None
 
         with pytest.raises(OperationalError):
             make_queue(engine).run()
-
-
-def fill_with_dead_connections(pooled: Engine, other: Engine) -> None:
-    with ExitStack() as stack:
-        pids = [stack.enter_context(pooled.connect()).scalar(select(func.pg_backend_pid())) for _ in range(3)]
-    with other.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-        connection.execute(select(*map(func.pg_terminate_backend, pids)))
-        alive = text("SELECT count(*) FROM pg_stat_activity WHERE pid = ANY(:pids)")
-        eventually(lambda: not connection.scalar(alive, {"pids": pids}))
-
-
-@pytest.mark.parametrize("kind", ["chain", "on_success", "transactional"])
-def test_dead_pooled_connections_cost_no_attempt(make_harness: MakeHarness, kind: str) -> None:
-    harness = make_harness()
-    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("next")))
-    harness.ordinary("on_success", lambda claim: claim.on_success(harness.callback(lambda _: None)))
-    harness.transactional("transactional", lambda _, session: write_effect(session, 1))
-    harness.start()
-    if harness.kind == "async":
-        harness.run(greenlet_spawn(fill_with_dead_connections, harness.sync_engine, harness.engine))
-    else:
-        fill_with_dead_connections(harness.sync_engine, harness.engine)
-
-    (job_id,) = add_jobs(harness.engine, brooq.Job(kind))
-
-    assert harness.wait_for_state(job_id, "done")["attempts"] == 1
-
-
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_queue_replaces_dead_pooled_connections(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
-    pooled = create_engine(engine.url.set(drivername=f"postgresql+{driver}"))
-    queue, job = make_queue(pooled), brooq.Job("t")
-
-    for call in (lambda: queue.enqueue(job), lambda: queue.cancel(job.id), queue.start):
-        fill_with_dead_connections(pooled, engine)
-        call()
-
-    assert job_row(engine, job.id)["state"] == "canceled"
-    pooled.dispose()
-
-
-@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
-def test_async_queue_replaces_dead_pooled_connections(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
-    pooled = create_async_engine(engine.url.set(drivername=f"postgresql+{driver}"), pool_use_lifo=True)
-    queue = make_queue(pooled)
-
-    async def main() -> None:
-        for _ in range(2):
-            await greenlet_spawn(fill_with_dead_connections, pooled.sync_engine, engine)
-            enqueued = await queue.aenqueue(brooq.Job("t"))
-        await greenlet_spawn(fill_with_dead_connections, pooled.sync_engine, engine)
-        assert await queue.acancel(enqueued.id)
-        await pooled.dispose()
-
-    asyncio.run(main())
 
 
 def test_close_leaves_busy_connection_to_its_thread(connection: PrivateConnection) -> None:

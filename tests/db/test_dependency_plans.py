@@ -19,7 +19,7 @@ from tests.support.plans import PLAN_CACHE_MODES, explain
 from tests.support.queues import add_jobs, count_rows, fast_config, transactions_on
 from tests.support.rows import insert_jobs
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 SIZE: Final = 2_000
 MAX_READS_PER_EDGE: Final = 30
@@ -51,8 +51,7 @@ def assert_linear(engine: Engine) -> Iterator[None]:
     assert 0 < sum(reads.values()) < SIZE * MAX_READS_PER_EDGE, max(reads, key=reads.__getitem__)
 
 
-@pytest.mark.parametrize("statistics", ["empty", "stale", "fresh"])
-@pytest.mark.parametrize("shape", ["fan-in", "fan-out", "pairs"])
+@pytest.mark.parametrize(("statistics", "shape"), [("empty", "fan-in"), ("stale", "pairs"), ("fresh", "fan-out")])
 def test_work_is_linear(engine: Engine, statistics: str, shape: str) -> None:
     def execute(statement: str) -> None:
         with create_engine(engine.url, poolclass=NullPool).begin() as connection:

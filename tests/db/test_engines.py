@@ -24,6 +24,9 @@ from tests.support.proxies import without_tls
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.extended
+
+
 STAGING = {"options": "-c search_path=staging"}
 ASYNCPG_STAGING = {"server_settings": {"search_path": "staging, public", "application_name": "the shop"}}
 
@@ -55,7 +58,6 @@ def assert_serves_staging(queue: brooq.Queue, public: Engine) -> None:
     assert (count_by_state(public), count_by_state(staging), schemas) == ({"pending": 1}, {"done": 1}, ["staging"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("driver", "arguments"),
     [
@@ -81,7 +83,6 @@ LISTENERS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("driver", "name"), [*(("asyncpg", name) for name in LISTENERS), ("psycopg", "checkout"), ("psycopg", "begin")]
 )
@@ -102,7 +103,6 @@ def test_tls_is_not_dropped(make_queue: MakeQueue, driver: str, arguments: Any) 
         make_queue(make_engine(URL.create("", host="127.0.0.1", port=port), driver, connect_args=arguments)).start()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("driver", "options"),
     [
@@ -175,9 +175,7 @@ def test_creator_that_uses_another_engine_is_not_mistaken_for_it(database_url: U
         create_psycopg_engine(make_engine(database_url, "psycopg2", creator=creator))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-@pytest.mark.parametrize("name", ["do_connect", "connect"])
+@pytest.mark.parametrize(("driver", "name"), [("psycopg", "do_connect"), ("psycopg2", "connect")])
 def test_start_and_close_do_not_disturb_running_listener(
     database_url: URL, make_queue: MakeQueue, driver: str, name: str
 ) -> None:
@@ -213,7 +211,6 @@ def test_enqueue_does_not_disturb_running_listener(engine: Engine) -> None:
     application.dispose()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", ["psycopg2", "asyncpg"])
 def test_engine_with_execution_options_keeps_listeners(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     source = make_engine(engine.url, driver)

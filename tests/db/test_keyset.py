@@ -57,6 +57,8 @@ from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import adrain, drain, run_job
 from tests.support.queues import MakeQueue, fast_config
 
+pytestmark = pytest.mark.extended
+
 
 class Base(DeclarativeBase):
     pass
@@ -132,7 +134,6 @@ def iterate(session: Session, queue: brooq.Queue, statement: Any, read: Callable
     return seen if last.outcome == "done" else last.error
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("people")
 def test_entities(session: Session, queue: brooq.Queue) -> None:
     cases: dict[str, tuple[Any, list[int]]] = {
@@ -189,7 +190,6 @@ def test_joined_collection_is_complete(session: Session, queue: brooq.Queue) -> 
     assert pets == [[], [2, 1], [], [], [3], [], []]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("people")
 def test_invalid_statement_is_dead_at_once(session: Session, queue: brooq.Queue) -> None:
     cases: list[tuple[Any, str]] = [
@@ -314,7 +314,6 @@ KEYS: list[tuple[Any, str, str]] = [
 """The type in the model, the type in the database, and values."""
 
 
-@pytest.mark.slow
 def test_key_types(session: Session, queue: brooq.Queue) -> None:
     try:
         with session.begin_nested():
@@ -378,7 +377,6 @@ def test_asyncpg_with_another_date_style(database_url: URL) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["force_custom_plan", "force_generic_plan"])
 def test_cost_does_not_depend_on_position(session: Session, queue: brooq.Queue, mode: str) -> None:
     Base.metadata.create_all(session.connection())

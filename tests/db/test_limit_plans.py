@@ -14,7 +14,7 @@ from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
 from tests.support.plans import PLAN_CACHE_MODES, explain, pages
 from tests.support.rows import hold_keys, insert_jobs
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 
 @pytest.mark.parametrize("keys", [5, 20_000])

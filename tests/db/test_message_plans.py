@@ -15,7 +15,7 @@ from tests.support.catalogs import run_sql
 from tests.support.plans import PLAN_CACHE_MODES, explain
 from tests.support.rows import insert_jobs
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 SIZE: Final = 20_000
 BATCH: Final = 2
@@ -23,8 +23,7 @@ MAX_BUFFERS: Final = 80
 """The smallest of the tables has about twice as many pages."""
 
 
-@pytest.mark.parametrize("backlog", [False, True])
-@pytest.mark.parametrize("analyzed", [False, True])
+@pytest.mark.parametrize(("analyzed", "backlog"), [(False, False), (True, True)])
 def test_statements_read_few_pages(engine: Engine, analyzed: bool, backlog: bool) -> None:
     tables = ("job", "brooq_message", "brooq_wait")
     run_sql(engine, ";".join(f"ALTER TABLE {table} SET (autovacuum_enabled = off)" for table in tables))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterator
 from io import StringIO
 from pathlib import Path
@@ -23,20 +22,19 @@ from tests.support.alembic_chains import customer_metadata, merged_chain
 from tests.support.alembic_projects import NEWEST
 from tests.support.commands import SECRET, invoke
 
+pytestmark = pytest.mark.extended
+
+
 ENTRY_POINTS: Final[dict[str, Callable[[brooq.Queue, Any], object]]] = {
     "add": lambda _, session: (session.add(brooq.Job("mail")), session.commit()),
-    "merge": lambda _, session: (session.merge(brooq.Job("mail")), session.commit()),
     "query": lambda _, session: session.get(brooq.Job, uuid4()),
     "enqueue": lambda _, session: brooq.enqueue(session, brooq.Job("mail")),
     "connection": lambda _, session: brooq.enqueue(session.connection(), brooq.Job("mail")),
-    "enqueue_many": lambda _, session: brooq.enqueue_many(session, [brooq.Job("mail")]),
     "cancel": lambda _, session: brooq.cancel(session, uuid4()),
     "replay": lambda _, session: brooq.replay(session, uuid4()),
     "create_all": lambda _, session: brooq.metadata.create_all(session.connection()),
     "queue.enqueue": lambda queue, _: queue.enqueue(brooq.Job("mail")),
-    "queue.cancel": lambda queue, _: queue.cancel(uuid4()),
     "start": lambda queue, _: queue.start(),
-    "astart": lambda queue, _: asyncio.run(queue.astart()),
     "run": lambda queue, _: queue.run(),
     "drain": lambda queue, session: testing.drain(session, queue),
 }

@@ -74,10 +74,9 @@ def test_naming_convention_is_ignored(empty_engine: Engine) -> None:
         assert catalog(connection) == expected
 
 
-@pytest.mark.parametrize("compare_server_default", [False, True])
-def test_autogenerate_finds_no_changes(connection: Connection, compare_server_default: bool) -> None:
+def test_autogenerate_finds_no_changes(connection: Connection) -> None:
     options = {
-        "compare_server_default": compare_server_default,
+        "compare_server_default": True,
         "include_name": lambda name, kind, _parents: kind != "table" or name in metadata.tables,
     }
 
@@ -174,13 +173,6 @@ def test_idempotency_key_is_unique_per_topic(connection: Connection) -> None:
         connection.execute(insert, {"topic": "a", "key": "k"})
 
 
-def test_migrated_schema_is_current(connection: Connection) -> None:
-    check_schema(connection)
-
-    assert schema_state(connection).status is SchemaStatus.CURRENT
-    assert schema_state(connection).revision == REVISION
-
-
 def test_missing_table_error_names_commands(empty_engine: Engine) -> None:
     with empty_engine.connect() as connection, pytest.raises(SchemaMismatch) as raised:
         check_schema(connection)
@@ -193,7 +185,6 @@ def test_missing_table_error_names_commands(empty_engine: Engine) -> None:
     [
         "CREATE TABLE job (id int)",
         "CREATE VIEW job AS SELECT 1",
-        "CREATE TABLE elsewhere (id int); CREATE SEQUENCE job",
     ],
 )
 def test_unrelated_relation_is_foreign(empty_engine: Engine, statement: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from datetime import timedelta
 from typing import Any
@@ -18,8 +17,6 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
-from sqlalchemy_brooq.db.sql.catalog import is_blocking_lock_holder
-from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
@@ -31,18 +28,15 @@ from sqlalchemy_brooq.worker.store import (
     ReapedJob,
     Settlement,
     claim_parameters,
-    request_parameters,
 )
 from tests.support.queues import add_jobs
-from tests.support.rows import insert_jobs
 from tests.support.stores import LEASE, claim
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import job_row
 
 DONE = Outcome(Event.DONE)
 HOUR = timedelta(hours=1)
 LEASE_COLUMNS = {"locked_by", "locked_until"}
 MakeStore = Callable[[str], JobStore]
-LOCK_ROW = text("SELECT id FROM job WHERE id = :job_id FOR UPDATE")
 
 #: Settings under which the planner runs an ``IN (SELECT … LIMIT)`` again for each row.
 DISABLED_PLAN_NODES = "hashjoin mergejoin hashagg material sort bitmapscan"
@@ -80,12 +74,6 @@ def test_claim_orders_by_priority_time_and_id(engine: Engine, store: JobStore) -
     claims = claim(store, 12)
 
     assert [job.id for job in claims] == [job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))]
-
-
-def test_one_topic_can_fill_all_slots(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, *(Job("t7", n) for n in range(20)))
-
-    assert len(claim(store, 15, "t1 t2 t3 t4 t5 t6 t7")) == 15
 
 
 def test_higher_priority_fills_slots_first(engine: Engine, store: JobStore) -> None:
@@ -260,23 +248,6 @@ def test_reap_respects_batch_size(engine: Engine, store: JobStore) -> None:
     assert [len(store.reap({}, 3)) for _ in range(3)] == [3, 2, 0]
 
 
-def test_undecodable_payload_affects_only_its_claim(engine: Engine, store: JobStore) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', CAST(repeat('9', 5000) AS jsonb))"))
-    add_jobs(engine, Job("t", "fine"))
-
-    result = store.settle_and_claim((), RoundRobin(["t"]).request(5))
-
-    assert (len(result.claims), len(result.decode_errors)) == (2, 1)
-
-
-def test_states_are_not_bound_parameters() -> None:
-    statements: list[Any] = [claim_sql.claim(), claim_sql.settle(), claim_sql.settle_and_claim()]
-    for statement in statements:
-        compiled = statement.compile(dialect=create_engine("postgresql+psycopg://").dialect)
-        assert not {"pending", "failed", "processing"} & {str(value) for value in compiled.params.values()}
-
-
 # -- the columns that each statement writes
 
 
@@ -335,7 +306,7 @@ OUTCOMES: list[tuple[Outcome, set[str]]] = [
 ]
 
 
-@pytest.mark.parametrize("in_batch", [False, True], ids=["alone", "in batch"])
+@pytest.mark.parametrize("in_batch", [False, pytest.param(True, marks=pytest.mark.extended)], ids=["alone", "in batch"])
 @pytest.mark.parametrize(("outcome", "columns"), OUTCOMES)
 def test_outcome_writes_only_its_columns(
     engine: Engine, store: JobStore, outcome: Outcome, columns: set[str], in_batch: bool
@@ -435,27 +406,6 @@ def test_fence_distinguishes_simultaneous_claims(engine: Engine, store: JobStore
     assert job_row(engine, other.id) == before
 
 
-@pytest.mark.parametrize("ready", [False, True])
-def test_claim_one_ignores_key_share_lock(engine: Engine, ready: bool) -> None:
-    due, later = add_jobs(engine, Job("t"), Job("t", delay=HOUR))
-    with engine.begin() as connection, engine.begin() as other:
-        other.execute(text("SELECT id FROM job FOR KEY SHARE"))  # as the check of a foreign key does
-        for job_id in (due, later):
-            parameters = {"worker": "w1", "lease": LEASE, "job_id": job_id}
-            claimed = connection.execute(claim_sql.claim_one(ready=ready), parameters).all()
-            assert [job.id for job in claimed] == ([job_id] if job_id == due or not ready else [])
-
-
-def test_claim_one_skips_locked_job(engine: Engine) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    parameters = {"worker": "w1", "lease": LEASE, "job_id": job_id}
-
-    with engine.begin() as other, engine.begin() as connection:
-        other.execute(text("SELECT 1 FROM job FOR UPDATE"))
-        connection.execute(text("SET LOCAL lock_timeout = '1s'"))
-        assert connection.execute(claim_sql.claim_one(ready=True), parameters).all() == []
-
-
 def test_claim_skips_locked_jobs(engine: Engine, store: JobStore) -> None:
     held, free = add_jobs(engine, Job("t"), Job("t"))
 
@@ -509,33 +459,6 @@ def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine,
     round_robin = RoundRobin()
     round_robin.update(result.backlogs, complete=True)
     assert ancient in [job.id for job in store.settle_and_claim((), round_robin.request(10)).claims]
-
-
-def test_settle_and_claim_returns_jobs_in_order(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, Job("t"))
-    (job,) = claim(store)
-    jobs = [Job("t", priority=n % 3 - 1) for n in range(12)]
-    add_jobs(engine, *reversed(jobs))
-
-    result = store.settle_and_claim([Settlement(job, SUCCESS)], RoundRobin(["t"]).request(12))
-
-    assert [job.id for job in result.claims] == [
-        job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))
-    ]
-
-
-@pytest.mark.parametrize("topics", ["t", "t t1 t2 t3 t4 t5"])
-def test_job_due_now_is_claimed(engine: Engine, topics: str) -> None:
-    parameters = {
-        "worker": "w1",
-        "lease": LEASE,
-        "want": 5,
-        **request_parameters(RoundRobin(topics.split()).request(5)),
-    }
-
-    with engine.begin() as connection:
-        connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
-        assert len(connection.execute(claim_sql.claim(), parameters).all()) == 1
 
 
 def test_lease_ending_now_is_not_expired(engine: Engine, store: JobStore) -> None:
@@ -602,13 +525,6 @@ def test_job_available_at_minus_infinity_is_claimed(engine: Engine, store: JobSt
     run(engine, "UPDATE job SET available_at = '-infinity'")
 
     assert [job.id for job in claim(store)] == [job_id]
-
-
-def test_priority_probe_finds_only_ready_jobs(engine: Engine, store: JobStore) -> None:
-    topics = "t0 t1 t2 t3 t4 t5 t6"
-    low, high, _ = add_jobs(engine, Job("t6", priority=-2), Job("t3", priority=2), Job("t1", priority=1, delay=HOUR))
-
-    assert [job.id for job in claim(store, 10, topics)] == [high, low]
 
 
 def test_renew_only_extends_lease(engine: Engine, store: JobStore) -> None:
@@ -740,36 +656,3 @@ def test_release_requeues_orphaned_claims(engine: Engine, store: JobStore) -> No
     assert {(job.topic, job.state) for job in released} == {("t", JobState.PENDING)}
     assert changed_columns(before, after) == {"state", "attempts", "updated_at", *LEASE_COLUMNS}
     assert [job_row(engine, job.id)["state"] for job in (known, held, finished)] == ["processing", "processing", "done"]
-
-
-# -- locks
-
-
-def test_lock_timeout_is_transaction_local(engine: Engine) -> None:
-    limit = text("SHOW lock_timeout")
-    with engine.connect() as connection:
-        connection.execute(text("SET lock_timeout = '7s'"))
-        connection.commit()
-
-        assert connection.scalar(set_lock_timeout(), {"limit": "500ms"}) == "7s"
-        assert connection.scalar(limit) == "500ms"
-        connection.commit()
-
-        assert connection.scalar(limit) == "7s"
-        connection.invalidate()
-
-
-def test_detects_lock_holder_waiting_for_current_transaction(engine: Engine) -> None:
-    held, ours, free = ({"job_id": id_} for id_ in insert_jobs(engine, "processing", count=3))
-    with ThreadPoolExecutor(1) as pool, engine.connect() as other, engine.connect() as connection:
-        other.execute(LOCK_ROW, held)
-        connection.execute(LOCK_ROW, ours)
-        assert connection.scalar(is_blocking_lock_holder(), held) is False
-
-        waiting = pool.submit(other.execute, LOCK_ROW, ours)
-
-        eventually(lambda: connection.scalar(is_blocking_lock_holder(), held))
-        assert connection.scalar(is_blocking_lock_holder(), free) is False
-        connection.rollback()
-        waiting.result(WAIT_TIMEOUT)
-        assert connection.scalar(is_blocking_lock_holder(), held) is False

@@ -1,4 +1,4 @@
-"""The deployment examples in ``docs/deploy`` use existing settings and options, and their health check works."""
+"""The examples in ``docs/deploy`` use existing settings and options, and their health check and query work."""
 
 from __future__ import annotations
 
@@ -9,22 +9,30 @@ import subprocess
 import sys
 from collections.abc import Mapping
 from pathlib import Path
+from secrets import token_hex
 from typing import Any, Final
 
 import pytest
 import yaml
 from click import Command
-from sqlalchemy import URL, make_url
+from sqlalchemy import URL, Engine, text
+from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
 from sqlalchemy_brooq.cli.errors import EXIT_USAGE
 from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, TOKEN_VARIABLE
+from sqlalchemy_brooq.states import PRIORITIES, JobState
 from sqlalchemy_brooq.worker.worker import FLUSH_TIMEOUT, INTERRUPT_TIMEOUT, JOIN_TIMEOUT
 from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
 from tests.support.doc_pages import blocks
+from tests.support.plans import job_scans, pages
 from tests.support.processes import ROOT
+from tests.support.rows import insert_jobs
+
+pytestmark = pytest.mark.slow
+
 
 DEPLOY: Final = ROOT / "docs/deploy"
 GUIDE: Final = ROOT / "docs/how-to/production.md"
@@ -34,7 +42,6 @@ DOCKERFILE: Final = DEPLOY / "Dockerfile"
 COMPOSE: Final = DEPLOY / "compose.yaml"
 MANIFEST: Final = DEPLOY / "kubernetes.yaml"
 RUN: Final = (*COMMAND, "run")
-"""What `systemd-analyze security` may say, times ten: below 2 everything that can be taken away is."""
 
 
 def name(path: Path) -> str:
@@ -122,11 +129,6 @@ def test_variables_exist(file: Path) -> None:
     assert named <= known
 
 
-def test_settings_are_valid() -> None:
-    for given in variables().values():
-        settings(given)
-
-
 @pytest.mark.parametrize("arguments", commands(), ids=" ".join)
 def test_command_options_exist(arguments: list[str]) -> None:
     command = main.commands[arguments[0]]
@@ -157,17 +159,6 @@ def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> No
     assert unit_values("KillMode") == ["mixed"]
 
 
-def test_compose_worker_starts_on_the_migrated_database() -> None:
-    database, migration, worker = map(service, ("db", "migrate", "worker"))
-    url = make_url(worker["environment"][URL_VARIABLE])
-
-    assert migration["environment"][URL_VARIABLE] == worker["environment"][URL_VARIABLE]
-    assert url.host == "db"
-    assert database["environment"] == {"POSTGRES_DB": url.database, "POSTGRES_PASSWORD": url.password}
-    assert migration["depends_on"] == {"db": {"condition": "service_healthy"}}
-    assert worker["depends_on"] == {"migrate": {"condition": "service_completed_successfully"}}
-
-
 def test_compose_health_check_uses_health_server_address() -> None:
     assert service("worker")["healthcheck"]["test"] == ["CMD", *health_check()]
     assert settings(variables()[COMPOSE.name]).listen == settings({}).listen
@@ -190,7 +181,6 @@ def test_probes_use_health_server_address() -> None:
     assert "http://{}:{}/healthz".format(*default) in health_check()[-1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["CREDENTIALS_DIRECTORY", URL_FILE_VARIABLE])
 def test_guide_application_passes_health_check(tmp_path: Path, database_url: URL, variable: str) -> None:
     program = next(block.text for block in blocks(GUIDE) if block.text.startswith("# jobs.py\n"))
@@ -206,3 +196,91 @@ def test_guide_application_passes_health_check(tmp_path: Path, database_url: URL
         assert subprocess.run(here, check=False).returncode == 0
         assert worker.end() == 0
     assert subprocess.run(here, capture_output=True, check=False).returncode == 1
+
+
+# -- KEDA: the query counts the jobs that need a slot, and reads little else
+
+AUTHENTICATION, SCALED_OBJECT = filter(None, yaml.safe_load_all((DEPLOY / "keda.yaml").read_text()))
+SPEC: Final[dict[str, Any]] = SCALED_OBJECT["spec"]
+TRIGGER: Final[dict[str, Any]] = SPEC["triggers"][0]
+QUERY: Final[str] = TRIGGER["metadata"]["query"]
+(LIMIT,) = {int(limit) for limit in re.findall(r"LIMIT (\d+)", QUERY)}
+HPA_TOLERANCE: Final = 1.1
+"""Kubernetes ignores a metric that is within a tenth of its target."""
+TOMORROW: Final = "now() + interval '1 day'"
+
+
+def for_topics(condition: str) -> str:
+    return QUERY.replace("topic LIKE '%'", condition)
+
+
+def count(engine: Engine, query: str = QUERY) -> Any:
+    with engine.connect() as connection:
+        return connection.scalar(text(query))
+
+
+def test_scaled_object_fits_the_deployment() -> None:
+    slots = TRIGGER["metadata"]["targetQueryValue"]
+
+    assert SPEC["scaleTargetRef"]["name"] == objects()["Deployment"]["metadata"]["name"]
+    assert TRIGGER["authenticationRef"]["name"] == AUTHENTICATION["metadata"]["name"]
+    assert slots == variables()[MANIFEST.name]["QUEUE_WORKERS"]
+    assert SPEC["maxReplicaCount"] * int(slots) * HPA_TOLERANCE < LIMIT
+
+
+def test_query_counts_ready_and_running_jobs(engine: Engine) -> None:
+    assert count(engine) == 0
+    for state in JobState:
+        insert_jobs(engine, state, topic="mail.send")
+        insert_jobs(engine, state, topic="paused")
+    insert_jobs(engine, "failed", topic="mail.send", available_at=TOMORROW)
+    insert_jobs(engine, "pending", topic="held")
+    with Session(engine) as session, session.begin():
+        session.execute(text(f"INSERT INTO brooq_hold VALUES ('held', {TOMORROW}), ('report', now())"))
+        brooq.pause(session, "paused")
+        session.add_all(brooq.Job("report", priority=priority) for priority in PRIORITIES)
+        session.add(brooq.Job("blocked", depends_on=[brooq.Job("delayed", delay="1h")]))
+
+    mail = len(["pending", "failed", "processing"])
+    others = len(PRIORITIES) + 1  # a pause does not stop the job that is running
+    assert count(engine) == mail + others
+    assert count(engine, for_topics("topic LIKE 'mail.%'")) == mail
+    assert count(engine, for_topics("topic NOT LIKE 'mail.%'")) == others
+
+
+def test_role_can_run_the_query(engine: Engine) -> None:
+    role = f"keda_{token_hex(6)}"
+    (grants,) = (block.text for block in blocks(GUIDE) if block.text.startswith("CREATE ROLE keda"))
+    insert_jobs(engine, "pending")
+
+    with engine.connect() as connection:  # rolls back
+        connection.execute(text(grants.replace("keda", role)))
+        connection.execute(text(f"SET LOCAL ROLE {role}"))
+        assert connection.scalar(text(QUERY)) == 1
+
+
+@pytest.mark.parametrize("statistics", ["none", "outdated", "current"])
+def test_query_reads_few_pages_of_a_large_table(engine: Engine, statistics: str) -> None:
+    def execute(statement: str) -> Any:
+        with engine.begin() as connection:
+            result = connection.execute(text(statement))
+            return result.scalar() if result.returns_rows else None
+
+    execute("ALTER TABLE job SET (autovacuum_enabled = false)")
+    insert_jobs(engine, "done", count=20_000, topic="mail.send")
+    if statistics == "outdated":
+        execute("ANALYZE job")
+    insert_jobs(engine, "pending", count=20_000, topic="mail.send", available_at=TOMORROW)
+    insert_jobs(engine, "pending", count=20_000, topic="mail.paused")
+    insert_jobs(engine, "pending", count=20_000, topic="report")
+    insert_jobs(engine, "processing", count=8, topic="mail.send")
+    execute("INSERT INTO brooq_pause (topic) VALUES ('mail.paused')")
+    if statistics == "current":
+        execute("ANALYZE job")
+
+    for query, expected in ((QUERY, LIMIT), (for_topics("topic LIKE 'mail.%'"), 8)):
+        [output] = execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {query}")
+        assert execute(query) == expected
+        assert job_scans(output["Plan"]) == {"job_leased", "job_ready_topic"}
+        assert pages(output["Plan"]) < 150
+        assert output["Plan"]["Total Cost"] < float(execute("SHOW jit_above_cost"))

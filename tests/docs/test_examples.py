@@ -1,4 +1,4 @@
-"""The example applications in ``docs/examples``."""
+"""The example applications in ``docs/examples``. The Flask example is tested with its integration."""
 
 from __future__ import annotations
 
@@ -7,28 +7,25 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 from uuid import UUID
 
 import httpx
 import pytest
 from sqlalchemy import URL, Engine, text
-from sqlalchemy.orm import scoped_session
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from tests.support.cli_app import UNREACHABLE_SHOP_URL
 from tests.support.commands import environment, invoke, render_url
 from tests.support.processes import ROOT
 from tests.support.queues import count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, job_row
+
+pytestmark = pytest.mark.slow
 
 
-@pytest.mark.slow
 def test_plain_script_confirms_order(engine: Engine, database_url: URL) -> None:
     done = subprocess.run(
         [sys.executable, EXAMPLES / "plain.py"],
@@ -52,84 +49,6 @@ def test_example_imports_without_database(example: str) -> None:
     result = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=UNREACHABLE_SHOP_URL)
 
     assert result.code == 0, result.err
-
-
-# -- Flask
-
-flask_app = pytest.mark.parametrize("example", ["flask_app"], indirect=True)
-
-
-@pytest.fixture
-def flask_queue(example: ModuleType) -> Iterator[brooq.Queue]:
-    created = example.app.test_cli_runner().invoke(args=["create-tables"])
-    assert created.exit_code == 0, created.output
-    yield example.queue
-    example.queue.close()
-    with example.app.app_context():
-        example.db.engine.dispose()
-
-
-@flask_app
-def test_flask_request_enqueues_and_handler_has_app_context(
-    example: ModuleType, flask_queue: brooq.Queue, engine: Engine, capsys: pytest.CaptureFixture[str]
-) -> None:
-    client = example.app.test_client()
-
-    assert client.post("/orders", json={"customer": ""}).status_code == 422
-    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
-    number = client.post("/orders", json={"customer": "Ada"}).get_json()["id"]
-    assert client.get(f"/orders/{number}").get_json() == {"customer": "Ada", "confirmation": None}
-
-    with flask_queue:
-        eventually(lambda: count_by_state(engine) == {"done": 2})
-    assert client.get(f"/orders/{number}").get_json()["confirmation"] == "The Shop thanks Ada"
-    assert capsys.readouterr().out == "to Ada: The Shop thanks Ada\n"
-
-
-@flask_app
-def test_flask_queue_session_is_separate_from_db_session(
-    example: ModuleType, flask_queue: brooq.Queue, engine: Engine
-) -> None:
-    order, db = example.Order, example.db
-    with example.app.app_context():
-        db.session.add(order(customer="waits"))
-        with flask_queue.begin() as session:
-            assert type(session) is type(db.session())
-            assert session is not db.session()
-            session.add_all([order(customer="Ada"), Job("email.send", {"order_id": 1})])
-        assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (1, 1)
-        assert len(db.session.new) == 1
-        with pytest.raises(ZeroDivisionError), flask_queue.begin() as session:
-            session.add_all([order(customer="Bob"), Job("email.send", {"order_id": 2})])
-            _ = 1 / 0
-        db.session.commit()
-
-    assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (2, 1)
-
-
-@flask_app
-def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queue: brooq.Queue, engine: Engine) -> None:
-    seen: list[Any] = []
-
-    def forgetful(claim: brooq.Claim) -> None:
-        seen.append(example.db.session())
-        example.db.session.add(example.Order(customer="never committed"))
-        example.db.session.flush()
-        claim.chain(Job("chained"))  # written by the queue's session
-
-    flask_queue.register("forgetful", forgetful)
-    flask_queue.register("chained", lambda claim: None)
-    with example.app.app_context():
-        brooq.enqueue_many(example.db.session, [Job("forgetful"), Job("forgetful")])
-        assert isinstance(example.db.session, scoped_session)
-        seen.append(example.db.session())
-        example.db.session.commit()
-
-    with flask_queue:
-        eventually(lambda: count_by_state(engine) == {"done": 4})
-
-    assert len({id(session) for session in seen}) == 3
-    assert count_rows(engine, "orders") == 0
 
 
 # -- FastAPI
@@ -189,7 +108,6 @@ def test_abegin_uses_session_factory(example: ModuleType, engine: Engine) -> Non
 # -- projects with tests of their own
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("project", ["testing_flask", "testing_fastapi"])
 def test_example_project_tests_pass_and_roll_back(
     project: str, engine: Engine, database_url: URL, installed: Path

@@ -17,6 +17,9 @@ from sqlalchemy_brooq.states import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 MONITORING = ROOT / "docs/monitoring"
 DASHBOARD: dict[str, Any] = json.loads((MONITORING / "dashboard.json").read_text())
 ALERTS: dict[str, Any] = yaml.safe_load((MONITORING / "alerts.yaml").read_text())

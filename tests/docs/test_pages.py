@@ -1,4 +1,4 @@
-"""Run the code blocks of the README and of every documentation page."""
+"""The code blocks of every documentation page run, and its excerpts, figures and query plans are current."""
 
 from __future__ import annotations
 
@@ -6,10 +6,17 @@ import re
 from pathlib import Path
 
 import pytest
-from sqlalchemy import URL
+from click.testing import CliRunner
+from sqlalchemy import Engine
 
-from tests.support.doc_pages import PageRunner, has_runnable_blocks, run_page
+from sqlalchemy_brooq.models import JOB
+from tests.benchmark.__main__ import main
+from tests.support.doc_pages import has_runnable_blocks, run_page
 from tests.support.processes import ROOT
+from tests.support.scripts import import_script
+
+pytestmark = pytest.mark.slow
+
 
 DOCS = ROOT / "docs"
 SOURCES = [page for page in sorted(DOCS.rglob("*.md")) if not page.is_relative_to(DOCS / "_build")]
@@ -17,11 +24,6 @@ SOURCES = [page for page in sorted(DOCS.rglob("*.md")) if not page.is_relative_t
 PAGES = [page for page in SOURCES if has_runnable_blocks(page)]
 
 
-def test_readme_example_runs_its_task(request: pytest.FixtureRequest) -> None:
-    run_page(ROOT / "README.md", request)
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(DOCS)))
 def test_page(request: pytest.FixtureRequest, page: Path) -> None:
     run_page(page, request)
@@ -38,21 +40,27 @@ def test_excerpts_match_their_files() -> None:
             assert line in remaining, f"{page} differs from {path}"
 
 
-@pytest.mark.parametrize(
-    "content",
-    [
-        "```sql\nSELECT 1 AS one;\n```\n```text\none\n-\n2\n(1 row)\n```\n",
-        "```sql\nSELECT 1 AS one;\n```\n```text\none\n-\n1\n```\n",
-        "```shell\npython -c 'print(1)'\n```\n```text\n2\n```\n",
-        "```shell\npython -c '1 / 0'\n```\n",
-        "```shell\nmake tea\n```\n",
-        "```python\nprint('in no file')\n```\n",
-    ],
-)
-def test_incorrect_page_fails(tmp_path: Path, empty_database_url: URL, content: str) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(content)
+def test_page_matches_published_results() -> None:
+    run = CliRunner().invoke(main, ["page", "--check"], catch_exceptions=False)
 
-    with PageRunner(tmp_path, empty_database_url, timeout=0.1) as runner:  # noqa: SIM117
-        with pytest.raises(BaseException, match=r"page\.md:"):
-            runner.run(page)
+    assert run.exit_code == 0, "run: python -m tests.benchmark page"
+
+
+def test_query_plans_use_documented_indexes(engine: Engine) -> None:
+    plans = import_script("plans.py")
+    page = (DOCS / "query-plans.md").read_text()
+    with engine.begin() as connection:
+        plans.fill(connection, 100_000)
+        taken = list(plans.plans(connection))
+
+    assert {plan.index for plan in taken} == {"job_pkey", *(index.name for index in JOB.indexes)}
+    for plan in taken:
+        assert plan.index in plan.text.split(), plan
+        assert "Seq Scan on job" not in plan.text, plan
+        shown = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
+        assert index_conditions(shown) == index_conditions(plan.text), "python docs/plans.py prints the new plan"
+
+
+def index_conditions(plan: str) -> set[str]:
+    """Return the index conditions of a plan, without the parameter numbers, which vary between server versions."""
+    return {re.sub(r"\$\d+|\(InitPlan \d+\)\.col\d+", "$", found) for found in re.findall("Index Cond: (.+)", plan)}

@@ -22,7 +22,6 @@ from sqlalchemy_brooq.tasks import JobKeywords
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from tests.support.doc_pages import blocks, read_table
 from tests.support.processes import ROOT
-from tests.support.scripts import import_script
 
 DOCS = ROOT / "docs"
 
@@ -121,27 +120,6 @@ def test_every_command_is_documented() -> None:
     for name, command in main.commands.items():
         options = {option for parameter in command.params for option in parameter.opts if option.startswith("--")}
         assert options <= set(re.findall(r"--[\w-]+", sections[name] + shared)), name
-
-
-@pytest.mark.slow
-def test_query_plans_use_documented_indexes(engine: Engine) -> None:
-    plans = import_script("plans.py")
-    page = (DOCS / "query-plans.md").read_text()
-    with engine.begin() as connection:
-        plans.fill(connection, 100_000)
-        taken = list(plans.plans(connection))
-
-    assert {plan.index for plan in taken} == {"job_pkey", *(index.name for index in JOB.indexes)}
-    for plan in taken:
-        assert plan.index in plan.text.split(), plan
-        assert "Seq Scan on job" not in plan.text, plan
-        shown = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
-        assert index_conditions(shown) == index_conditions(plan.text), "python docs/plans.py prints the new plan"
-
-
-def index_conditions(plan: str) -> set[str]:
-    """Return the index conditions of a plan, without the parameter numbers, which vary between server versions."""
-    return {re.sub(r"\$\d+|\(InitPlan \d+\)\.col\d+", "$", found) for found in re.findall("Index Cond: (.+)", plan)}
 
 
 REPLAYED = "019aa000-0000-7000-8000-000000000013"

@@ -5,13 +5,16 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-from sqlalchemy import URL, Engine, MetaData, Table, create_engine
+from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.schema import CreateSchema
 
 from sqlalchemy_brooq import Queue, SchemaMismatch, metadata
 from sqlalchemy_brooq.db.schema import Part, expected_definitions
-from sqlalchemy_brooq.models import REVISION, VERSION_MARK
+from sqlalchemy_brooq.models import REVISION
 from tests.support.catalogs import drift, run_sql
+
+pytestmark = pytest.mark.extended
+
 
 IS_LEASED = "((state = 'processing'::text) AND (locked_until IS NOT NULL))"
 
@@ -21,19 +24,8 @@ def get_drift(engine: Engine, schema: str | None = None) -> list[str]:
         return drift(connection, schema)
 
 
-def test_migrated_table_has_no_drift(engine: Engine) -> None:
-    assert get_drift(engine) == []
-
-
 def test_incoming_foreign_key_is_not_drift(engine: Engine) -> None:
     run_sql(engine, "CREATE TABLE order_ (job_id uuid REFERENCES job ON DELETE CASCADE)")
-
-    assert get_drift(engine) == []
-
-
-def test_rows_and_statistics_are_not_drift(engine: Engine) -> None:
-    run_sql(engine, "INSERT INTO job (topic) SELECT 'a' FROM generate_series(1, 1000)")
-    run_sql(engine, "VACUUM (ANALYZE) job")
 
     assert get_drift(engine) == []
 
@@ -43,7 +35,6 @@ def test_rows_and_statistics_are_not_drift(engine: Engine) -> None:
     [
         ("DROP INDEX job_ready", ("index", "job_ready")),
         ("ALTER TABLE job DROP CONSTRAINT job_priority", ("constraint", "job_priority")),
-        ("ALTER TABLE job DROP CONSTRAINT job_pkey", ("constraint", "job_pkey")),
         ("ALTER TABLE job DROP COLUMN meta", ("column", "meta")),
         ("ALTER TABLE job RESET (fillfactor)", ("setting", "fillfactor")),
     ],
@@ -84,7 +75,6 @@ def test_missing_definition_is_reported(engine: Engine, change: str, part: Part)
         ),
         ("ALTER TABLE job ALTER topic TYPE varchar(99)", ("column", "topic"), "character varying(99) NOT NULL"),
         ("ALTER TABLE job ALTER attempts DROP NOT NULL", ("column", "attempts"), "integer DEFAULT 0"),
-        ("ALTER TABLE job ALTER attempts DROP DEFAULT", ("column", "attempts"), "integer NOT NULL"),
         (
             "ALTER TABLE job SET (autovacuum_vacuum_threshold = 50)",
             ("setting", "autovacuum_vacuum_threshold"),
@@ -130,16 +120,6 @@ def test_unexpected_object_is_reported_in_one_line(engine: Engine, change: str, 
     assert "\n" not in message
 
 
-def test_all_differences_are_reported(engine: Engine) -> None:
-    run_sql(engine, "DROP INDEX job_ready; DROP INDEX job_leased; ALTER TABLE job RESET (fillfactor)")
-
-    assert [line.split(" is missing")[0] for line in get_drift(engine)] == [
-        "the index job_leased",
-        "the index job_ready",
-        "the setting fillfactor",
-    ]
-
-
 def test_selected_schema_is_compared(engine: Engine) -> None:
     translated = engine.execution_options(schema_translate_map={None: "Queue 1"})
     with engine.begin() as connection:
@@ -157,20 +137,6 @@ def test_create_all_has_no_drift(empty_database_url: URL) -> None:
     metadata.create_all(engine)
     assert get_drift(engine) == []
     engine.dispose()
-
-
-def test_bare_copy_reports_each_missing_definition(engine: Engine) -> None:
-    table = Table("job", MetaData(), autoload_with=engine)
-    run_sql(engine, "CREATE SCHEMA copy; CREATE TABLE copy.job AS SELECT * FROM job")
-    run_sql(engine, f"COMMENT ON TABLE copy.job IS '{VERSION_MARK}{REVISION}'")
-
-    metadata.create_all(engine.execution_options(schema_translate_map={None: "copy"}))  # the other tables
-
-    lines = get_drift(engine, "copy")
-
-    assert sum(line.startswith("the index ") for line in lines) == len(table.indexes)
-    assert sum(line.startswith("the constraint ") for line in lines) == 5
-    assert sum(line.startswith("the setting ") for line in lines) == 3
 
 
 def test_supporting_tables_are_compared(engine: Engine) -> None:

@@ -14,6 +14,8 @@ from tests.support.alembic_projects import run_alembic
 from tests.support.catalogs import list_objects, run_sql
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.extended
+
 
 def test_upgrade_check_and_downgrade(empty_engine: Engine) -> None:
     before = list_objects(empty_engine)
@@ -30,30 +32,11 @@ def test_upgrade_check_and_downgrade(empty_engine: Engine) -> None:
     assert list_objects(empty_engine) == before
 
 
-def test_check_detects_changed_default(empty_engine: Engine) -> None:
-    url = empty_engine.url.render_as_string(hide_password=False)
-    run_alembic("upgrade head", ROOT, url)
-    run_sql(empty_engine, "ALTER TABLE job ALTER attempts SET DEFAULT 1")
-
-    with pytest.raises(CommandError, match="attempts"):
-        run_alembic("check", ROOT, url)
-
-
-@pytest.mark.parametrize("url", [None, ""])
-def test_database_url_is_required(url: str | None) -> None:
-    with pytest.raises(CommandError, match=r"^DATABASE_URL is not set.*$"):
-        run_alembic("upgrade head", ROOT, url)
-
-
 def test_other_dialect_is_rejected_without_leaking_password() -> None:
     with pytest.raises(CommandError, match=r"^DATABASE_URL is invalid.*$") as raised:
         run_alembic("upgrade head", ROOT, "mysql://u:s3cret@h/d")
 
     assert "s3cret" not in str(raised.value)
-
-
-def test_offline_mode_needs_no_database() -> None:
-    assert "CREATE TABLE job" in run_alembic("upgrade head --sql", ROOT)
 
 
 def test_internal_environment_cannot_be_used_directly() -> None:

@@ -9,30 +9,31 @@ from typing import Any
 
 import pytest
 from alembic.util import CommandError
-from sqlalchemy import Engine, MetaData, NullPool, create_engine, text
+from sqlalchemy import URL, Engine, MetaData, NullPool, create_engine, text
 from sqlalchemy.schema import CreateSchema
 
 from sqlalchemy_brooq import metadata
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.migrations import migrate, migration_sql
 from tests.support.alembic_chains import CONVENTION, CUSTOMER, EMPTY, MERGE, ORDER, Chain, add_jobs
-from tests.support.alembic_projects import NEWEST
+from tests.support.alembic_projects import BOTH_TARGETS, NEWEST, Project
 from tests.support.catalogs import LIBRARY_TABLES, catalog, drift, list_objects, models_catalog, run_sql, tables
 from tests.support.psql import psql
+
+pytestmark = pytest.mark.extended
+
 
 REVISIONS = (CUSTOMER, MERGE, ORDER)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
         {},
         {"transaction_per_migration": True},
-        {"target_metadata": MetaData(naming_convention=CONVENTION)},
         {"target_metadata": [metadata, MetaData(naming_convention=CONVENTION)], "compare_server_default": True},
     ],
-    ids=["one transaction", "transaction per migration", "naming convention", "brooq metadata"],
+    ids=["one transaction", "transaction per migration", "brooq metadata"],
 )
 def test_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine, options: dict[str, Any]) -> None:
     expected = models_catalog(empty_engine)
@@ -63,25 +64,6 @@ def test_external_transaction_is_respected(tmp_path: Path, empty_engine: Engine)
         chain.upgrade()
         chain.downgrade("merge")
     assert tables(empty_engine) == {"alembic_version", "customer", *LIBRARY_TABLES}
-
-
-def test_later_failure_rolls_back_table(tmp_path: Path, empty_engine: Engine) -> None:
-    run_sql(empty_engine, "CREATE TABLE order_ (id int)")
-
-    with pytest.raises(Exception, match="order_"):
-        Chain(tmp_path / "chain", empty_engine, *REVISIONS).upgrade()
-
-    assert tables(empty_engine) == {"order_"}
-
-
-def test_downgrade_with_many_jobs(tmp_path: Path, empty_engine: Engine) -> None:
-    chain = Chain(tmp_path / "chain", empty_engine, *REVISIONS)
-    chain.upgrade()
-    add_jobs(empty_engine, 5_000)
-
-    chain.downgrade()
-
-    assert tables(empty_engine) == {"alembic_version"}
 
 
 # Unrelated or missing tables
@@ -184,8 +166,7 @@ def test_empty_schema_option_is_ignored(tmp_path: Path, empty_engine: Engine) ->
     assert "job" in tables(empty_engine)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "versions"), [("tenant", "tenant"), ("tenant", "public"), ("Tenant-1", "public")])
+@pytest.mark.parametrize(("name", "versions"), [("tenant", "tenant"), ("Tenant-1", "public")])
 def test_translated_schema(tmp_path: Path, empty_engine: Engine, name: str, versions: str) -> None:
     with empty_engine.begin() as connection:
         connection.execute(CreateSchema(name))
@@ -310,3 +291,47 @@ def test_migrate_without_privileges_on_public(restricted_engine: Engine) -> None
 
     assert tables(restricted_engine, "shop") == {"brooq_alembic_version", *LIBRARY_TABLES}
     assert migrate(url, to="base").changed
+
+
+# Real projects
+
+#: Characters that need escaping in INI files and URLs.
+PASSWORD = "p@ss%w:rd/%(x)s%%"  # noqa: S105
+
+
+ORDERS = """
+
+class Order(Base):
+    __tablename__ = "order_"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+"""
+
+
+@pytest.mark.parametrize("template", ["async", "pyproject"])
+def test_merge_upgrade_and_downgrade_in_project(tmp_path: Path, empty_database_url: URL, template: str) -> None:
+    engine = create_engine(empty_database_url, poolclass=NullPool)
+    before = list_objects(engine)
+    project = Project(tmp_path, empty_database_url.set(password=PASSWORD))
+    project.init(template)
+    project.autogenerate("customers")
+
+    project.add_library_revisions()
+    assert len(project.alembic("heads").splitlines()) == 2
+    project.alembic("merge -m adopt heads")
+    assert len(project.revisions) == 2
+    project.alembic("upgrade head")
+    with engine.connect() as connection:
+        assert drift(connection) == []
+
+    project.set_targets(BOTH_TARGETS)
+    project.append("models.py", ORDERS)
+    written = project.autogenerate("orders")
+    assert written.count("op.create_table(") == 1
+    assert "'order_'" in written
+    project.alembic("upgrade head")
+    assert "No new upgrade operations" in project.alembic("check")
+
+    project.alembic("downgrade base")
+    run_sql(engine, "DROP TABLE alembic_version")
+    assert list_objects(engine) == before

@@ -19,6 +19,9 @@ from tests.support.doc_pages import PageRunner
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.slow
+
+
 NEXT_LOCATION = version_location(NEXT)
 REVISION = f'''\
 """
@@ -125,7 +128,6 @@ def worker_startup_error(project: Project) -> str:
         return line
 
 
-@pytest.mark.slow
 def test_merged_chain_adopts_next_revision(project: Project, next_release: Path) -> None:
     project.init()
     project.add_library_revisions()
@@ -178,7 +180,6 @@ def test_unmerged_revision_can_be_downgraded(tmp_path: Path, empty_database_url:
     chain.upgrade("merge")
 
 
-@pytest.mark.slow
 def test_migrate_while_old_worker_runs(project: Project, next_release: Path) -> None:
     project.write("jobs.py", JOBS)
     migrate(project.database)
@@ -232,7 +233,6 @@ def downgrade():
 """
 
 
-@pytest.mark.slow
 def test_linear_history_calls_next_revision(project: Project, next_release: Path) -> None:
     project.init()
     project.write("alembic/versions/a1_customers.py", FIRST)
@@ -258,7 +258,6 @@ def test_linear_history_calls_next_revision(project: Project, next_release: Path
     assert f"unknown revision since='{NEXT}': sqlalchemy-brooq has {', '.join(REVISIONS)}" in str(raised.value)
 
 
-@pytest.mark.slow
 def test_offline_upgrade_from_base_runs_all_revisions(project: Project, next_release: Path) -> None:
     project.init()
     project.library = next_release

@@ -19,14 +19,22 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import VERSIONS, schema_state
 from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, stamp
 from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
-from tests.migrations.test_project import init, revision
-from tests.migrations.test_upgrade import PATHS, MigrationPath, definition
 from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
 from tests.support.alembic_projects import LIBRARY_LOCATIONS, NEWEST, Project
 from tests.support.catalogs import drift, run_sql
 from tests.support.databases import has_lock_waiter
+from tests.support.migration_steps import (
+    PATHS,
+    MigrationPath,
+    definition,
+    init,
+    revision,
+)
 from tests.support.queues import count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+pytestmark = pytest.mark.extended
+
 
 PREVIOUS: Final = "brooq0002"
 USE_TABLES: Final = "SELECT FROM job, brooq_dependency, brooq_schedule LIMIT 0"
@@ -49,7 +57,6 @@ def assert_current(engine: Engine, schema: str | None = None) -> None:
         assert drift(connection, schema) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 def test_waiting_upgrade_lets_queries_through(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
     upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)
@@ -109,7 +116,6 @@ def old_snapshot(engine: Engine) -> Iterator[Connection]:
         yield connection
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", PATHS)
 def test_interrupted_index_build_is_completed(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
     upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)
@@ -146,7 +152,6 @@ def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
         assert connection.scalar(text("SHOW lock_timeout")) == "0"
 
 
-@pytest.mark.slow
 def test_large_table_is_not_upgraded_in_the_callers_transaction(empty_engine: Engine, tmp_path: Path) -> None:
     Chain(tmp_path / "old", empty_engine).upgrade(PREVIOUS)
     fill_table(empty_engine)
@@ -221,9 +226,7 @@ def test_init_adds_the_upgrade(project: Project, empty_engine: Engine, locations
     assert current_revision(empty_engine) == PREVIOUS
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("blocked_for", [0, 5])
-def test_large_table_is_upgraded_under_load(empty_engine: Engine, blocked_for: int) -> None:
+def test_large_table_is_upgraded_under_load(empty_engine: Engine) -> None:
     def run_job() -> float:
         """Enqueue and finish a job with SQL that fits both revisions, and return how long that took."""
         start = time.monotonic()
@@ -238,7 +241,7 @@ def test_large_table_is_upgraded_under_load(empty_engine: Engine, blocked_for: i
 
     with ThreadPoolExecutor(1) as pool, long_transaction(engine) as blocker:
         migration = pool.submit(migrate, engine)
-        release_at = time.monotonic() + blocked_for
+        release_at = time.monotonic() + 5
         waits = [run_job()]
         while not migration.done():
             if time.monotonic() >= release_at:

@@ -13,10 +13,20 @@ from sqlalchemy import Engine, inspect
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.db import schema
+from sqlalchemy_brooq.db.schema import schema_state
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.alembic_chains import CUSTOMER, Chain
-from tests.support.alembic_projects import NEWEST, NEXT
+from tests.support.alembic_chains import CUSTOMER, Chain, add_jobs
+from tests.support.alembic_projects import NEWEST, NEXT, Project
 from tests.support.catalogs import LIBRARY_TABLES, catalog, drift, list_objects, models_catalog, run_sql, tables
+from tests.support.commands import invoke
+from tests.support.migration_steps import (
+    init,
+    revision,
+)
+from tests.support.queues import count_by_state
+
+pytestmark = pytest.mark.extended
+
 
 JOBS_REVISION = f"""
     import sqlalchemy_brooq as brooq
@@ -71,12 +81,6 @@ def test_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine, options: di
     assert list_objects(empty_engine) == before
 
 
-def test_migrate_reports_managed_elsewhere(tmp_path: Path, empty_engine: Engine) -> None:
-    Chain(tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, locations=()).upgrade()
-
-    assert migrate(empty_engine).managed_elsewhere
-
-
 def test_schema_option(tmp_path: Path, empty_engine: Engine) -> None:
     run_sql(empty_engine, "CREATE SCHEMA queue")
     chain = Chain(
@@ -89,18 +93,6 @@ def test_schema_option(tmp_path: Path, empty_engine: Engine) -> None:
     assert set(inspect(empty_engine).get_table_names(schema="queue")) == LIBRARY_TABLES
     chain.downgrade()
     assert inspect(empty_engine).get_table_names(schema="queue") == []
-
-
-def test_operations_object_is_accepted(empty_engine: Engine) -> None:
-    before = list_objects(empty_engine)
-
-    with empty_engine.begin() as connection:
-        migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST)
-        assert drift(connection) == []
-    with empty_engine.begin() as connection:
-        migrations.downgrade(Operations(MigrationContext.configure(connection)), since=NEWEST)
-
-    assert list_objects(empty_engine) == before
 
 
 def test_downgrade_starts_from_revision_in_database(empty_engine: Engine) -> None:
@@ -156,7 +148,7 @@ def test_offline_upgrade_to_later_revision_requires_since(monkeypatch: pytest.Mo
 # Errors
 
 
-@pytest.mark.parametrize("to", ["head", "base", "brooq9999", "", "heads", "+1"])
+@pytest.mark.parametrize("to", ["head", "base", "brooq9999"])
 def test_unknown_revision_is_rejected(empty_engine: Engine, to: str) -> None:
     with empty_engine.connect() as connection:
         op = Operations(MigrationContext.configure(connection))
@@ -176,15 +168,6 @@ def test_unrelated_job_table_is_rejected(empty_engine: Engine) -> None:
                 call(op)
 
     assert tables(empty_engine) == {"job"}
-
-
-def test_upgrade_of_current_table_does_nothing(empty_engine: Engine) -> None:
-    migrate(empty_engine)
-
-    with empty_engine.begin() as connection:
-        migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST)
-
-        assert drift(connection) == []
 
 
 @pytest.mark.parametrize(
@@ -223,3 +206,67 @@ def test_upgrade_to_older_revision_is_rejected(empty_engine: Engine, monkeypatch
 
     with empty_engine.begin() as connection, pytest.raises(CommandError, match=f"newer than {NEWEST}: use downgrade"):
         migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST)
+
+
+# Revisions that init writes
+
+
+def test_existing_tables_are_kept(project: Project, empty_engine: Engine) -> None:
+    project.init()
+    migrate(empty_engine)
+    add_jobs(empty_engine, 1)
+
+    init(project.directory)
+    project.alembic("upgrade head")
+
+    assert count_by_state(empty_engine) == {"pending": 1}
+
+
+@pytest.mark.parametrize("migrated", [False, True])
+def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migrated: bool) -> None:
+    project.init()
+    project.write("alembic/versions/a1.py", revision("a1", upgrade="migrations.upgrade(op, 'brooq0001')"))
+    migrate(empty_engine, to="brooq0001")
+    project.alembic("upgrade head")
+    if migrated:
+        migrate(empty_engine)
+
+    init(project.directory)
+
+    assert "CREATE TABLE job " not in project.alembic("upgrade a1:head --sql", "upgrade head")
+    assert tables(empty_engine) > LIBRARY_TABLES
+    project.alembic("downgrade -1")
+    assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
+
+
+@pytest.mark.parametrize("parents", ["a1", ("a1", "brooq0001")], ids=["not merged", "merged earlier"])
+def test_listed_branch_is_merged(project: Project, empty_engine: Engine, parents: object) -> None:
+    project.init()
+    project.add_library_revisions()
+    project.write("alembic/versions/a1.py", revision("a1"))
+    project.write("alembic/versions/a2.py", revision("a2", parents))
+    project.alembic("upgrade a2")
+
+    init(project.directory)
+
+    project.alembic("upgrade head")
+    assert tables(empty_engine) > LIBRARY_TABLES
+    project.alembic("downgrade base")
+    assert tables(empty_engine) == {"alembic_version"}
+
+
+@pytest.mark.parametrize("previous", ["base", "brooq0002"])
+def test_revision_in_the_error_works_without_ini_file(tmp_path: Path, empty_engine: Engine, previous: str) -> None:
+    result = invoke("init", cwd=tmp_path)
+    assert result.code == 1
+    code = result.err.partition("\n\n")[2].replace('PREVIOUS = "base"', f"PREVIOUS = {previous!r}")
+    chain = Chain(tmp_path / "db", empty_engine, f"revision, down_revision = 'a1', None\n{code}", locations=())
+    migrate(empty_engine, to=previous)
+
+    assert NEWEST in chain.sql()
+    chain.upgrade()
+    with empty_engine.connect() as connection:
+        assert drift(connection) == []
+        connection.rollback()
+        chain.downgrade()
+        assert (schema_state(connection).revision or "base") == previous

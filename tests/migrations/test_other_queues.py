@@ -13,6 +13,9 @@ from tests.support.doc_pages import blocks
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.slow
+
+
 PROCRASTINATE = """
     CREATE TYPE procrastinate_job_status AS ENUM (
         'todo', 'doing', 'succeeded', 'failed', 'cancelled', 'aborting', 'aborted');

@@ -23,6 +23,9 @@ from tests.support.processes import ROOT
 from tests.support.queues import add_jobs, count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.slow
+
+
 RELEASES: Final = {"0.1.0": "972de40", "0.2.0": "2f4d8126"}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
@@ -176,7 +179,6 @@ def deployment(
         yield Deployment(project, empty_engine, old, processes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("deployment", ["0.2.0"], indirect=True)
 def test_no_job_is_lost_in_a_rolling_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
     old = deployment.start_worker("old")
@@ -199,7 +201,6 @@ def test_no_job_is_lost_in_a_rolling_upgrade(deployment: Deployment, empty_engin
     deployment.check_each_job_ran_once(deployment.start_worker("old"), deployment.start_worker("new"))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("deployment", ["0.1.0"], indirect=True)
 def test_waiting_jobs_run_after_an_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
     old = deployment.start_worker("old")

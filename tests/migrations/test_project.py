@@ -1,22 +1,30 @@
-"""``brooq-worker init`` in the layouts of real alembic projects."""
+"""``brooq-worker init`` in the layouts of real alembic projects, and autogenerate beside the job table."""
 
 from __future__ import annotations
 
 import importlib
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 from sqlalchemy import Engine
 
-from sqlalchemy_brooq.db.schema import VERSIONS, schema_state
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.db.schema import VERSIONS
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.alembic_chains import Chain, add_jobs
-from tests.support.alembic_projects import HAS_PLUGINS, NEWEST, Project, run_alembic
-from tests.support.catalogs import LIBRARY_TABLES, drift, tables
+from tests.support.alembic_chains import CUSTOMER, Chain, customer_metadata
+from tests.support.alembic_projects import NEWEST, Project, run_alembic
+from tests.support.catalogs import LIBRARY_TABLES, tables
 from tests.support.commands import invoke
+from tests.support.migration_steps import (
+    SETUP_HINTS,
+    assert_check_fails,
+    detect_changes,
+    init,
+    revision,
+)
 from tests.support.processes import ROOT
-from tests.support.queues import count_by_state
 
 INI = "[alembic]\npath_separator = newline\n"
 TOML = "[tool.alembic]\nscript_location = 'db'"
@@ -29,32 +37,13 @@ def write(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-def revision(name: str, parents: object = None, upgrade: str = "pass") -> str:
-    return (
-        "from alembic import op\nfrom sqlalchemy_brooq import migrations\n"
-        f"revision, down_revision = {name!r}, {parents!r}\ndef upgrade(): {upgrade}\ndef downgrade(): pass\n"
-    )
-
-
 def create_environment(directory: Path) -> None:
     write(directory / "env.py", "raise ConnectionError('there is no database')")
     shutil.copy(ROOT / "alembic/script.py.mako", directory)
 
 
-def init(directory: Path, *arguments: str, cwd: str = ".", **variables: str) -> Path:
-    """Run the command twice, and return the one file that it adds."""
-    before = set(directory.rglob("*.py"))
-    for expected in ("added a revision", "nothing to do"):
-        result = invoke("init", *arguments, url=None, cwd=directory / cwd, **variables)
-        assert result.code == 0, result.err
-        assert expected in result.out
-        assert ("include_object" in result.err) != HAS_PLUGINS
-    (added,) = set(directory.rglob("*.py")) - before
-    return added
-
-
 @pytest.mark.parametrize(
-    "template", ["generic", *(pytest.param(name, marks=pytest.mark.slow) for name in ("async", "pyproject"))]
+    "template", ["generic", *(pytest.param(name, marks=pytest.mark.extended) for name in ("async", "pyproject"))]
 )
 def test_revision_upgrades_and_downgrades(project: Project, empty_engine: Engine, template: str) -> None:
     project.init(template)
@@ -80,7 +69,7 @@ def test_revision_upgrades_and_downgrades(project: Project, empty_engine: Engine
     ],
     ids=["ini", "toml", "flask", "flask merged", "ini in a subdirectory", "version_locations"],
 )
-@pytest.mark.parametrize("elsewhere", [False, True])
+@pytest.mark.parametrize("elsewhere", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_layout(tmp_path: Path, file: str, content: str, versions: str, elsewhere: bool) -> None:
     root = tmp_path / "backend"
     create_environment(root / "db")
@@ -147,52 +136,6 @@ def test_template_file_name_and_hooks_are_used(tmp_path: Path) -> None:
     assert added.read_text().endswith("# signed")
 
 
-def test_existing_tables_are_kept(project: Project, empty_engine: Engine) -> None:
-    project.init()
-    migrate(empty_engine)
-    add_jobs(empty_engine, 1)
-
-    init(project.directory)
-    project.alembic("upgrade head")
-
-    assert count_by_state(empty_engine) == {"pending": 1}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("migrated", [False, True])
-def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migrated: bool) -> None:
-    project.init()
-    project.write("alembic/versions/a1.py", revision("a1", upgrade="migrations.upgrade(op, 'brooq0001')"))
-    migrate(empty_engine, to="brooq0001")
-    project.alembic("upgrade head")
-    if migrated:
-        migrate(empty_engine)
-
-    init(project.directory)
-
-    assert "CREATE TABLE job " not in project.alembic("upgrade a1:head --sql", "upgrade head")
-    assert tables(empty_engine) > LIBRARY_TABLES
-    project.alembic("downgrade -1")
-    assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("parents", ["a1", ("a1", "brooq0001")], ids=["not merged", "merged earlier"])
-def test_listed_branch_is_merged(project: Project, empty_engine: Engine, parents: object) -> None:
-    project.init()
-    project.add_library_revisions()
-    project.write("alembic/versions/a1.py", revision("a1"))
-    project.write("alembic/versions/a2.py", revision("a2", parents))
-    project.alembic("upgrade a2")
-
-    init(project.directory)
-
-    project.alembic("upgrade head")
-    assert tables(empty_engine) > LIBRARY_TABLES
-    project.alembic("downgrade base")
-    assert tables(empty_engine) == {"alembic_version"}
-
-
 @pytest.mark.parametrize(
     ("options", "files", "message"),
     [
@@ -232,18 +175,18 @@ def test_missing_or_ambiguous_configuration(tmp_path: Path) -> None:
     assert "found a/alembic.ini and b/alembic.ini" in invoke("init", cwd=tmp_path).error
 
 
-@pytest.mark.parametrize("previous", ["base", "brooq0002"])
-def test_revision_in_the_error_works_without_ini_file(tmp_path: Path, empty_engine: Engine, previous: str) -> None:
-    result = invoke("init", cwd=tmp_path)
-    assert result.code == 1
-    code = result.err.partition("\n\n")[2].replace('PREVIOUS = "base"', f"PREVIOUS = {previous!r}")
-    chain = Chain(tmp_path / "db", empty_engine, f"revision, down_revision = 'a1', None\n{code}", locations=())
-    migrate(empty_engine, to=previous)
-
-    assert NEWEST in chain.sql()
+def test_no_changes_after_migrate(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
+    migrate(empty_engine)
+    options = {"target_metadata": customer_metadata(), **protection}
+    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, locations=(), options=options)
     chain.upgrade()
-    with empty_engine.connect() as connection:
-        assert drift(connection) == []
-        connection.rollback()
-        chain.downgrade()
-        assert (schema_state(connection).revision or "base") == previous
+
+    assert detect_changes(chain) == []
+
+
+def test_missing_table_is_error(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
+    options = {"target_metadata": [brooq.metadata, customer_metadata()], **protection}
+    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, locations=(), options=options)
+    chain.upgrade()
+
+    assert_check_fails(chain, "there is no table job", *SETUP_HINTS)

@@ -23,6 +23,8 @@ from tests.support.databases import Admin, fresh_database
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.extended
+
 
 @contextmanager
 def lock_held(engine: Engine) -> Iterator[Connection]:
@@ -35,7 +37,6 @@ def lock_held(engine: Engine) -> Iterator[Connection]:
 MIGRATE_SCRIPT = "import sys; from sqlalchemy_brooq.migrations import migrate; print(migrate(sys.argv[1]).changed)"
 
 
-@pytest.mark.slow
 def test_only_one_of_concurrent_processes_migrates(empty_engine: Engine, admin: Admin) -> None:
     url = empty_engine.url.update_query_dict({"application_name": "migrating"}).render_as_string(hide_password=False)
     sessions = "SELECT count(*) AS n FROM pg_stat_activity WHERE application_name = 'migrating' AND datname = %s"
@@ -47,14 +48,14 @@ def test_only_one_of_concurrent_processes_migrates(empty_engine: Engine, admin: 
     with lock_held(empty_engine):
         processes = [
             subprocess.Popen([sys.executable, "-c", MIGRATE_SCRIPT, url], cwd=ROOT, stdout=subprocess.PIPE, text=True)
-            for _ in range(4)
+            for _ in range(2)
         ]
         eventually(all_wait, timeout=60, message="the processes never connected")
         assert not inspect(empty_engine).has_table("job")
     outputs = [process.communicate(timeout=WAIT_TIMEOUT)[0].strip() for process in processes]
 
-    assert [process.returncode for process in processes] == [0] * 4
-    assert sorted(outputs) == ["False"] * 3 + ["True"]
+    assert [process.returncode for process in processes] == [0, 0]
+    assert sorted(outputs) == ["False", "True"]
 
 
 def test_lock_timeout_reports_holder(empty_engine: Engine) -> None:

@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Schedule, testing
+from tests.support.catalogs import run_sql
 from tests.support.schedules import add_schedules, downtime, fired, gaps
 
 INVALID_TIMINGS: list[tuple[dict[str, Any], str]] = [
@@ -95,7 +96,10 @@ def minutely(name: str = "s", **options: Any) -> Schedule:
     return Schedule(name, "t", **defaults | options)
 
 
-@pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
+@pytest.mark.parametrize(
+    "edit",
+    [pytest.param(edit, id=name, marks=() if name == "orm" else pytest.mark.extended) for name, edit in EDITS.items()],
+)
 def test_edit_of_the_timing_fires_no_past_tick(engine: Engine, session: Session, edit: Any) -> None:
     changes = {"cron": "*/2 * * * *", "timezone": "Asia/Tokyo", "paused": False, "priority": 1}
     add_schedules(engine, *(minutely(name, paused=name == "paused") for name in changes))
@@ -175,3 +179,16 @@ def test_declared_row_can_only_be_paused(engine: Engine, session: Session) -> No
     downtime(engine, "1m")
     session.delete(schedule)  # no worker declares it any more
     session.commit()
+
+
+def test_ignored_timing_of_schedule_is_rejected(engine: Engine, session: Session) -> None:
+    with pytest.raises(brooq.InvalidJob, match="America/New_York"):
+        Schedule("s", "t", every="1d", timezone="America/New_York")
+
+    run_sql(engine, "INSERT INTO brooq_schedule (name, topic, every, timezone) VALUES ('old', 't', '1d', 'CET')")
+    schedule = session.get_one(Schedule, "old")
+    schedule.paused = True
+    session.flush()
+    schedule.timezone = "America/New_York"
+    with pytest.raises(brooq.InvalidJob, match="America/New_York"):
+        session.flush()

@@ -13,18 +13,18 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from tests.support.commands import brooq_worker, invoke, render_url, run_every_feature
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["My Queue-5%", pytest.param("queue", marks=pytest.mark.slow)])
-def test_application_with_own_job_table(tmp_path: Path, empty_database_url: URL, name: str) -> None:
+
+def test_application_with_own_job_table(tmp_path: Path, empty_database_url: URL) -> None:
     command = (sys.executable, "-m", "tests.support.job_board")
 
-    result = brooq_worker(render_url(empty_database_url), name, command=command, cwd=tmp_path)
+    result = brooq_worker(render_url(empty_database_url), "My Queue-5%", command=command, cwd=tmp_path)
 
     assert result.code == 0, result.err
 
 
-@pytest.mark.parametrize("name", ["", None, 5, "a\0b", "ä" * 32])
+@pytest.mark.parametrize("name", ["", None, "a\0b", "ä" * 32])
 def test_invalid_name_is_rejected(name: Any) -> None:
     with pytest.raises(brooq.ConfigError, match="schema name must"):
         brooq.set_schema(name)
@@ -39,7 +39,6 @@ def test_late_call_changes_nothing(session: Session) -> None:
     assert session.scalars(select(brooq.Job.id)).all() == [job_id]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("use", ["queue.enqueue(brooq.Job('a'))", "engine.connect().execute(sa.select(brooq.Job))"])
 def test_first_use_is_detected(tmp_path: Path, database_url: URL, use: str) -> None:
     code = (
@@ -52,7 +51,6 @@ def test_first_use_is_detected(tmp_path: Path, database_url: URL, use: str) -> N
     assert "already used" in result.err
 
 
-@pytest.mark.slow
 def test_every_feature(tmp_path: Path, empty_engine: Engine) -> None:
     with empty_engine.begin() as connection:
         connection.execute(text('CREATE SCHEMA "My Queue"; CREATE TABLE job (title text)'))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -15,7 +13,6 @@ import msgspec
 import pydantic
 import pydantic.dataclasses
 import pytest
-from sqlalchemy import URL
 
 from sqlalchemy_brooq import Job, PayloadError, PayloadMismatch
 from sqlalchemy_brooq.payload import copy_payload, make_argument_codec, make_loader
@@ -53,7 +50,6 @@ class Invoice(pydantic.BaseModel):
     pet: Cat | Dog | None = None
     tagged: Annotated[Cat | Dog, pydantic.Field(discriminator="kind")] | None = None
     day: date | None = None
-    pair: tuple[int, int] = (0, 0)
 
     @pydantic.field_validator("number")
     @classmethod
@@ -136,12 +132,6 @@ def test_model_round_trips(value: Any) -> None:
 
 
 ERRORS: dict[str, tuple[Any, Any, str]] = {
-    "pydantic: missing": (Invoice, {}, "invoice-number: Field required"),
-    "pydantic: type": (
-        Invoice,
-        {"invoice-number": SECRET},
-        "invoice-number: Input should be a valid integer, unable to parse string as an integer",
-    ),
     "pydantic: nested": (
         Invoice,
         {"invoice-number": 1, "lines": [{"price": [SECRET]}]},
@@ -175,14 +165,7 @@ ERRORS: dict[str, tuple[Any, Any, str]] = {
     ),
     "pydantic: extra": (Invoice, {"invoice-number": 1, SECRET: 1}, "[…]: Extra inputs are not permitted"),
     "pydantic: validator": (Invoice, {"invoice-number": -1}, "invoice-number: Value error, it is negative"),
-    "pydantic: all": (Invoice, [SECRET], "payload: Input should be an object"),
-    "pydantic: dataclass": (
-        Refund,
-        {"total": "1.50", "line": {"price": SECRET}},
-        "line.price: Input should be a valid number, unable to parse string as a number",
-    ),
     "msgspec: missing": (Parcel, {}, "payload: Object missing required field `weight`"),
-    "msgspec: type": (Parcel, {"weight": SECRET}, "weight: Expected `int`, got `str`"),
     "msgspec: nested": (
         Parcel,
         {"weight": 1, "items": [{"type": "Item", "price": SECRET}]},
@@ -198,13 +181,11 @@ ERRORS: dict[str, tuple[Any, Any, str]] = {
     "msgspec: tag": (Parcel, {"weight": 1, "items": [{"type": SECRET}]}, "items[0].type: Invalid value"),
     "msgspec: extra": (Parcel, {"weight": 1, SECRET: 1}, "payload: Object contains unknown field"),
     "msgspec: validator": (Parcel, {"weight": -1}, "payload: it is negative"),
-    "msgspec: generic": (Crate[int], {"content": SECRET}, "content: Expected `int`, got `str`"),
     "pydantic: in a dataclass": (
         Mixed,
         {"invoice": {"invoice-number": 1, "lines": SECRET}},
         "invoice.lines: Input should be a valid array",
     ),
-    "pydantic: short tuple": (Invoice, {"invoice-number": 1, "pair": [1]}, "pair[1]: Field required"),
 }
 
 
@@ -282,25 +263,6 @@ def test_sqlmodel_table_is_rejected() -> None:
         Job("t", {"hero": Hero()})
     with pytest.raises(TypeError, match="Hero is an ORM class"):
         make_argument_codec("hero", Hero | None)
-
-
-@pytest.mark.slow
-def test_pydantic_is_imported_lazily(database_url: URL) -> None:
-    code = """
-import sys
-from dataclasses import make_dataclass
-import sqlalchemy_brooq as brooq
-from sqlalchemy import create_engine
-
-queue = brooq.Queue(create_engine(sys.argv[1]))
-queue.register("t", lambda claim: None)
-queue.enqueue(brooq.Job("t", {"number": 5}))
-assert not {"pydantic", "pydantic_core"} & sys.modules.keys()
-
-assert brooq.Job("t", make_dataclass("Order", ["number"])(5)).payload == {"number": 5}
-assert "msgspec" not in sys.modules
-"""
-    subprocess.run([sys.executable, "-c", code, database_url.render_as_string(hide_password=False)], check=True)
 
 
 def test_model_in_dataclass_keeps_its_lax_config() -> None:

@@ -1,29 +1,31 @@
-"""Model instances as payloads: every entry point converts them to JSON."""
+"""Model instances as the payloads of jobs: they are converted to JSON, and pydantic is imported only for them."""
 
 from __future__ import annotations
 
-import asyncio
+import subprocess
+import sys
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, TypedDict
+from typing import Any
 from uuid import UUID
 
 import msgspec
 import pydantic
+import pydantic.dataclasses
 import pytest
 from sqlalchemy import URL, Engine
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, PayloadError
 from sqlalchemy_brooq.payload import encode_payload
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
-from tests.support.waiting import eventually, job_row
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.extended
+
 
 ID = UUID("0198c0de-0000-7000-8000-000000000001")
 
@@ -56,12 +58,7 @@ class Invoice(pydantic.BaseModel):
     color: Color = Color.RED
 
 
-class Address(TypedDict):
-    street: str
-
-
 ORDER = Order(ID, [Line("a", Decimal("1.50"))], datetime(2026, 1, 2, tzinfo=UTC))
-ADDRESS: Address = {"street": "Rue de la Paix"}
 MODELS: dict[str, tuple[Any, Any]] = {
     "dataclass": (
         ORDER,
@@ -69,42 +66,20 @@ MODELS: dict[str, tuple[Any, Any]] = {
     ),
     "struct": (Parcel(ID), {"order": str(ID), "sent": None}),
     "pydantic": (Invoice.model_validate({"invoice-number": 5}), {"invoice-number": 5, "color": "red"}),
-    "typed dict": (ADDRESS, {"street": "Rue de la Paix"}),
     "nested": ({"parcels": (Parcel(ID),), "more": 5}, {"parcels": [{"order": str(ID), "sent": None}], "more": 5}),
 }
-each_model = pytest.mark.parametrize(("payload", "stored"), MODELS.values(), ids=MODELS)
 
 
-@each_model
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_session_entry_points_accept_models(engine: Engine, entry_point: EntryPoint, payload: Any, stored: Any) -> None:
+@pytest.mark.parametrize(("payload", "stored"), MODELS.values(), ids=MODELS)
+def test_session_entry_points_accept_models(engine: Engine, payload: Any, stored: Any) -> None:
     with Session(engine) as session, session.begin():
-        entry_point(session, Job("t", payload))
+        session.add(Job("t", payload))
 
     assert [job.payload for job in committed_jobs(engine)] == [stored]
 
 
-@each_model
-def test_async_and_queue_entry_points_accept_models(
-    engine: Engine, database_url: URL, make_queue: MakeQueue, payload: Any, stored: Any
-) -> None:
-    async def main() -> None:
-        async_engine = create_async_engine(database_url)
-        async with AsyncSession(async_engine) as session, session.begin():
-            await brooq.aenqueue(session, Job("t", payload))
-            await brooq.aenqueue_many(session, [Job("t", payload)])
-        await make_queue(async_engine).aenqueue(Job("t", payload))
-        await async_engine.dispose()
-
-    asyncio.run(main())
-    make_queue(engine).enqueue(Job("t", payload))
-
-    assert [job.payload for job in committed_jobs(engine)] == [stored] * 4
-
-
-@pytest.mark.slow
-@each_model
-def test_assignment_and_chain_accept_models(engine: Engine, make_queue: MakeQueue, payload: Any, stored: Any) -> None:
+def test_assignment_and_chain_accept_models(engine: Engine, make_queue: MakeQueue) -> None:
+    payload, stored = MODELS["dataclass"]
     (job_id,) = add_jobs(engine, Job("t"))
     with Session(engine) as session, session.begin():
         job = session.get_one(Job, job_id)
@@ -148,48 +123,24 @@ def test_field_values_are_converted() -> None:
     }
 
 
-@dataclass
-class Holder:
-    value: Any
-
-
-@pytest.mark.parametrize(
-    ("payload", "message"),
-    [
-        (Holder(float("nan")), "the payload is not JSON"),
-        (Holder("\x00"), "NUL character"),
-    ],
-    ids=["NaN", "NUL"],
-)
-def test_unserializable_model_is_rejected(payload: Any, message: str) -> None:
-    with pytest.raises(PayloadError, match=message):
-        Job("t", payload)
-
-
-def test_cyclic_model_is_rejected() -> None:
-    holder = Holder(None)
-    holder.value = [holder]
-
-    with pytest.raises(PayloadError, match="nested too deeply or contains itself"):
-        Job("t", holder)
-
-
 def test_model_class_is_not_a_payload() -> None:
     with pytest.raises(PayloadError, match="not JSON"):
         encode_payload(Job("t", {"class": Order}).payload)
 
 
-def test_unknown_field_type_is_left_to_engine_serializer() -> None:
-    payload = Job("t", Holder(range(5))).payload
+def test_pydantic_is_imported_lazily(database_url: URL) -> None:
+    code = """
+import sys
+from dataclasses import make_dataclass
+import sqlalchemy_brooq as brooq
+from sqlalchemy import create_engine
 
-    assert encode_payload(payload, lambda value: str(value["value"].stop)) == "5"
+queue = brooq.Queue(create_engine(sys.argv[1]))
+queue.register("t", lambda claim: None)
+queue.enqueue(brooq.Job("t", {"number": 5}))
+assert not {"pydantic", "pydantic_core"} & sys.modules.keys()
 
-
-def test_handler_can_return_model(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: [Parcel(ID)], brooq.HandlerOptions(keep_result=True))
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert job_row(engine, job_id)["result"] == [{"order": str(ID), "sent": None}]
+assert brooq.Job("t", make_dataclass("Order", ["number"])(5)).payload == {"number": 5}
+assert "msgspec" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", code, database_url.render_as_string(hide_password=False)], check=True)

@@ -1,12 +1,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy import URL, NullPool, create_engine
 
 from sqlalchemy_brooq import metadata
+from sqlalchemy_brooq.producer.notify import JobChanges
 from tests.support.local_postgres import LocalPostgres
+from tests.support.recording import capture_commits
 
 
 @pytest.fixture(scope="package")
@@ -22,3 +25,15 @@ def two_phase_url(two_phase_server: LocalPostgres) -> URL:
     metadata.drop_all(engine)
     metadata.create_all(engine)
     return engine.url
+
+
+@pytest.fixture
+def commits() -> Iterator[list[JobChanges]]:
+    with capture_commits() as commits:
+        yield commits
+
+
+@pytest.fixture
+def pool() -> Iterator[ThreadPoolExecutor]:
+    with ThreadPoolExecutor(8) as pool:
+        yield pool

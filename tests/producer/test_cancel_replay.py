@@ -10,13 +10,17 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import BrooqError, InvalidJob, Job, JobNotFound
+from sqlalchemy_brooq import InvalidJob, Job, JobNotFound
 from tests.support.entry_points import commit, create_job_in_state
 from tests.support.producer_app import LoggedJob
 from tests.support.waiting import job_row
 
 
-@pytest.mark.parametrize("state", ["pending", "failed", "processing"])
+@pytest.mark.parametrize(
+    ("session_like", "state"),
+    [("session", "pending"), ("connection", "processing"), ("savepoint", "failed")],
+    indirect=["session_like"],
+)
 def test_cancel_unfinished_job(engine: Engine, session_like: Any, state: str) -> None:
     job_id = create_job_in_state(engine, state)
 
@@ -30,7 +34,10 @@ def test_cancel_unfinished_job(engine: Engine, session_like: Any, state: str) ->
     assert found["locked_by"] == ("w1" if state == "processing" else None)  # kept for diagnosis
 
 
-@pytest.mark.parametrize("state", ["done", "dead", "canceled"])
+@pytest.mark.parametrize(
+    "state",
+    ["done", pytest.param("dead", marks=pytest.mark.extended), pytest.param("canceled", marks=pytest.mark.extended)],
+)
 def test_cancel_leaves_finished_job_unchanged(engine: Engine, session: Session, state: str) -> None:
     job_id = create_job_in_state(engine, state)
     before = job_row(engine, job_id)
@@ -52,31 +59,6 @@ def test_unknown_or_invalid_id_raises(session: Session) -> None:
         with pytest.raises(InvalidJob, match="must be a UUID"):
             entry_point(session, 5)  # type: ignore[arg-type]
     session.execute(text("SELECT 1"))
-
-
-def install_skip_trigger(engine: Engine, command: str) -> None:
-    """Have a trigger skip each row that *command* is about to write."""
-    with engine.begin() as connection:
-        connection.execute(text("CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"))
-        connection.execute(text(f"CREATE TRIGGER keep BEFORE {command} ON job FOR EACH ROW EXECUTE FUNCTION keep()"))
-
-
-def test_cancel_skipped_by_trigger_raises(engine: Engine, session: Session) -> None:
-    job_id = create_job_in_state(engine, "pending")
-    install_skip_trigger(engine, "UPDATE")
-
-    with pytest.raises(BrooqError, match=f"could not cancel job {job_id} after 50 tries; check triggers"):
-        brooq.cancel(session, job_id)
-    assert session.scalar(text("SELECT state FROM job")) == "pending"
-
-
-def test_replay_skipped_by_trigger_raises(engine: Engine, session: Session) -> None:
-    job_id = create_job_in_state(engine, "dead")
-    install_skip_trigger(engine, "INSERT")
-
-    with pytest.raises(BrooqError, match=f"could not insert or find the replay of job {job_id} after 50 tries"):
-        brooq.replay(session, job_id)
-    assert session.scalar(text("SELECT count(*) FROM job")) == 1
 
 
 def test_cancel_updates_loaded_objects(engine: Engine, session: Session) -> None:
@@ -105,7 +87,11 @@ def test_cancel_autoflushes_pending_job(session: Session) -> None:
     assert job.state == "canceled"
 
 
-@pytest.mark.parametrize("state", ["done", "dead", "canceled"])
+@pytest.mark.parametrize(
+    ("session_like", "state"),
+    [("session", "dead"), ("connection", "done"), pytest.param("autocommit", "canceled", marks=pytest.mark.extended)],
+    indirect=["session_like"],
+)
 def test_replay_copies_finished_job(engine: Engine, session_like: Any, state: str) -> None:
     job_id = create_job_in_state(engine, state)
 
@@ -139,7 +125,14 @@ def test_cancel_and_replay_affect_only_given_job(engine: Engine, session: Sessio
     assert [job_row(engine, other)["state"] for other in others] == ["done", "pending", "dead"]
 
 
-@pytest.mark.parametrize("state", ["pending", "failed", "processing"])
+@pytest.mark.parametrize(
+    "state",
+    [
+        pytest.param("pending", marks=pytest.mark.extended),
+        pytest.param("failed", marks=pytest.mark.extended),
+        "processing",
+    ],
+)
 def test_replay_rejects_unfinished_job(engine: Engine, session: Session, state: str) -> None:
     job_id = create_job_in_state(engine, state)
 

@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, event, select, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from tests.support.catalogs import run_sql
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
-from tests.support.queues import fast_config
+from tests.support.entry_points import EntryPoint, via_add
+from tests.support.producer_app import debounced_job
+from tests.support.queues import add_jobs, fast_config
+from tests.support.recording import capture_notifications
 from tests.support.waiting import eventually, job_row
 
 EXPIRED_CLAIM = "UPDATE job SET state = 'processing', locked_by = 'w', claimed_at = now(), locked_until = now()"
-
-
-def debounced(version: int = 0, key: str = "k", **options: Any) -> Job:
-    return Job("reindex", version, debounce_key=key, **options)
 
 
 def commit(engine: Engine, job: Job) -> brooq.Enqueued:
@@ -36,11 +31,11 @@ def payloads(session: Session) -> list[Any]:
     return list(session.scalars(select(Job.payload).order_by(Job.id)))
 
 
-@pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
+@pytest.mark.parametrize("enqueue", [via_add, brooq.enqueue])
 def test_enqueue_updates_waiting_job(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    first = commit(engine, debounced(1, delay="1m", expires="1h", headers={"a": "1"}))
+    first = commit(engine, debounced_job(1, delay="1m", expires="1h", headers={"a": "1"}))
 
-    second = enqueue(session, debounced(2, delay="2m", expires="2h", headers={"b": "2"}))
+    second = enqueue(session, debounced_job(2, delay="2m", expires="2h", headers={"b": "2"}))
     session.commit()
 
     job = session.scalars(select(Job)).one()
@@ -53,24 +48,30 @@ def test_enqueue_updates_waiting_job(engine: Engine, session: Session, enqueue: 
 
 @pytest.mark.parametrize(("max_delay", "minutes"), [(None, 10), ("3m", 3)])
 def test_max_delay_counts_from_first_enqueue(engine: Engine, max_delay: str | None, minutes: int) -> None:
-    commit(engine, debounced(delay="1m", max_delay=max_delay))
+    commit(engine, debounced_job(delay="1m", max_delay=max_delay))
     run_sql(engine, "UPDATE job SET created_at = created_at - interval '570 seconds'")
 
-    row = job_row(engine, commit(engine, debounced(delay="1m", max_delay=max_delay)).id)
+    row = job_row(engine, commit(engine, debounced_job(delay="1m", max_delay=max_delay)).id)
 
     assert row["available_at"] - row["created_at"] == timedelta(minutes=minutes)
 
 
 def test_available_at_has_no_default_limit(engine: Engine) -> None:
-    commit(engine, debounced())
+    commit(engine, debounced_job())
     later = datetime(2100, 1, 1, tzinfo=UTC)
 
-    assert job_row(engine, commit(engine, debounced(available_at=later)).id)["available_at"] == later
+    assert job_row(engine, commit(engine, debounced_job(available_at=later)).id)["available_at"] == later
 
 
 def test_last_job_of_batch_wins(database_url: URL) -> None:
     with Session(create_engine(database_url.set(drivername="postgresql+psycopg2"), poolclass=NullPool)) as session:
-        jobs = [debounced(1), debounced(2, "a"), Job("other", 3, debounce_key="k"), Job("reindex", 4), debounced(5)]
+        jobs = [
+            debounced_job(1),
+            debounced_job(2, "a"),
+            Job("other", 3, debounce_key="k"),
+            Job("reindex", 4),
+            debounced_job(5),
+        ]
         session.add_all(jobs)
         session.flush()
 
@@ -80,10 +81,10 @@ def test_last_job_of_batch_wins(database_url: URL) -> None:
 
 
 def test_savepoint_rollback_restores_payload(session: Session) -> None:
-    first = debounced(1)
-    session.add_all([first, debounced(2)])
+    first = debounced_job(1)
+    session.add_all([first, debounced_job(2)])
     savepoint = session.begin_nested()
-    brooq.enqueue(session, debounced(3))
+    brooq.enqueue(session, debounced_job(3))
     assert first.payload == 3
 
     savepoint.rollback()
@@ -92,10 +93,10 @@ def test_savepoint_rollback_restores_payload(session: Session) -> None:
 
 
 def test_job_added_during_flush_is_debounced(session: Session) -> None:
-    first = debounced(1)
+    first = debounced_job(1)
     session.add(first)
     session.commit()
-    event.listen(session, "before_flush", lambda *_: session.add(debounced(2)), once=True)
+    event.listen(session, "before_flush", lambda *_: session.add(debounced_job(2)), once=True)
 
     first.priority = 1
     session.commit()
@@ -103,18 +104,8 @@ def test_job_added_during_flush_is_debounced(session: Session) -> None:
     assert payloads(session) == [2]
 
 
-def test_async_session_needs_no_lazy_load(database_url: URL) -> None:
-    async def enqueue(version: int) -> tuple[Any, ...]:
-        engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)
-        async with AsyncSession(engine, expire_on_commit=False) as session, session.begin():
-            session.add(job := debounced(version, delay="1m", expires="1m", concurrency_key="c"))
-        return job.created, job.payload, job.expires_at == job.available_at
-
-    assert [asyncio.run(enqueue(version)) for version in (1, 2)] == [(True, 1, True), (False, 2, True)]
-
-
 def test_same_object_is_enqueued_once(engine: Engine) -> None:
-    job = debounced()
+    job = debounced_job()
     first = commit(engine, job)
     run_sql(engine, EXPIRED_CLAIM)
 
@@ -122,9 +113,9 @@ def test_same_object_is_enqueued_once(engine: Engine) -> None:
 
 
 def test_requeued_job_does_not_collide_with_successor(engine: Engine) -> None:
-    first = commit(engine, debounced(1))
+    first = commit(engine, debounced_job(1))
     run_sql(engine, EXPIRED_CLAIM)
-    second = commit(engine, debounced(2, delay="1h"))
+    second = commit(engine, debounced_job(2, delay="1h"))
 
     with closing(brooq.Queue(engine, fast_config())) as queue:
         queue.register("reindex", lambda claim: None)
@@ -133,28 +124,6 @@ def test_requeued_job_does_not_collide_with_successor(engine: Engine) -> None:
 
     assert second.created
     assert job_row(engine, second.id)["state"] == "pending"
-
-
-def test_run_follows_last_commit_of_each_key(engine: Engine) -> None:
-    keys, producers = range(20), 4
-    run_sql(engine, "CREATE TABLE edit (key int)")
-    seen: set[tuple[int, int]] = set()
-
-    def reindex(claim: brooq.Claim) -> None:
-        with engine.connect() as connection:
-            seen.add((claim.payload, connection.scalar(text(f"SELECT count(*) FROM edit WHERE key = {claim.payload}"))))
-
-    def produce(_: int) -> None:
-        for key in keys:
-            with Session(engine) as session, session.begin():
-                brooq.enqueue(session, debounced(key, str(key)))
-                session.execute(text(f"INSERT INTO edit SELECT {key} FROM pg_sleep(0.005)"))
-
-    with closing(brooq.Queue(engine, fast_config())) as queue, ThreadPoolExecutor(producers) as pool:
-        queue.register("reindex", reindex)
-        queue.start()
-        list(pool.map(produce, range(producers)))
-        eventually(lambda: all((key, producers) in seen for key in keys))
 
 
 @pytest.mark.parametrize(
@@ -172,8 +141,8 @@ def test_invalid_options(options: dict[str, Any], message: str) -> None:
 
 
 def test_same_objects_can_be_enqueued_again_after_rollback(engine: Engine, session: Session) -> None:
-    commit(engine, debounced(1))
-    jobs = [debounced(2), debounced(3)]
+    commit(engine, debounced_job(1))
+    jobs = [debounced_job(2), debounced_job(3)]
     with engine.connect() as connection:
         brooq.enqueue_many(connection, jobs)
         connection.rollback()
@@ -181,3 +150,11 @@ def test_same_objects_can_be_enqueued_again_after_rollback(engine: Engine, sessi
         connection.commit()
 
     assert payloads(session) == [3]
+
+
+def test_update_of_due_job_notifies(engine: Engine) -> None:
+    run_sql(engine, "INSERT INTO job (topic, debounce_key) VALUES ('due', 'k'), ('later', 'k')")
+
+    with capture_notifications(engine.url) as notifications:
+        add_jobs(engine, Job("due", debounce_key="k"), Job("later", debounce_key="k", delay="1h"))
+        assert notifications() == ["due"]

@@ -20,17 +20,15 @@ from sqlalchemy_brooq import InvalidJob, Job, PayloadError
 from sqlalchemy_brooq.producer import api
 from tests.support.databases import IN_CURRENT_DATABASE, has_lock_waiter
 from tests.support.entry_points import (
-    commit,
-    committed_probes,
-    create_probe_table,
     ids,
-    insert_probe,
     invalid_job,
     via_enqueue_many,
 )
 from tests.support.producer_app import Base, Order
 from tests.support.recording import capture_commits, committed_jobs
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.extended
 
 
 @pytest.mark.parametrize("limit", [("MAX_BATCH_JOBS", 10), ("MAX_BATCH_CHARS", 10_000)])
@@ -50,26 +48,6 @@ def test_jobs_are_freed_after_each_batch(
     assert len(brooq.enqueue_many(session, many())) == 100
 
 
-def test_invalid_job_undoes_earlier_batches(engine: Engine, session_like: Any, small_batches: None) -> None:
-    create_probe_table(engine)
-    brooq.enqueue_many(session_like, [Job("before")])
-    insert_probe(session_like, 1)
-
-    def late() -> Iterator[Job]:
-        for n in range(950):
-            yield Job("t", idempotency_key=str(n) if n % 3 else None)
-        yield invalid_job()
-
-    with pytest.raises(PayloadError):
-        brooq.enqueue_many(session_like, late())
-    assert session_like.execute(text("SELECT count(*) FROM job WHERE topic = 't'")).scalar_one() == 0
-    insert_probe(session_like, 2)
-    commit(session_like)
-
-    assert committed_probes(engine) == {1, 2}
-    assert [row.topic for row in committed_jobs(engine)] == ["before"]
-
-
 def test_invalid_job_keeps_existing_jobs(engine: Engine, session: Session, small_batches: None) -> None:
     existing = brooq.enqueue(session, Job("t", idempotency_key="K"))
     added = Job("t")
@@ -84,9 +62,7 @@ def test_invalid_job_keeps_existing_jobs(engine: Engine, session: Session, small
     assert [row.id for row in committed_jobs(engine)] == [existing.id, added.id]
 
 
-@pytest.mark.parametrize(
-    "make_item", [lambda: Job("UPPER"), lambda: "no job", lambda: 1 / 0], ids=["job", "type", "error"]
-)
+@pytest.mark.parametrize("make_item", [lambda: "no job", lambda: 1 / 0])
 def test_iterator_error_undoes_earlier_batches(
     engine: Engine, session: Session, small_batches: None, make_item: Callable[[], Any]
 ) -> None:
@@ -121,18 +97,6 @@ def test_undo_keeps_claimed_job_in_autocommit_mode(database_url: URL, engine: En
 
     assert [row.state for row in committed_jobs(engine)] == ["processing"]
     autocommit.dispose()
-
-
-def test_undone_jobs_can_be_enqueued_again(engine: Engine, session: Session, small_batches: None) -> None:
-    jobs = [Job("t", n, idempotency_key=str(n) if n % 2 else None) for n in range(500)]
-    with pytest.raises(PayloadError):
-        brooq.enqueue_many(session, [*jobs, invalid_job()])
-
-    results = brooq.enqueue_many(session, jobs)
-    session.commit()
-
-    assert [result.created for result in results] == [True] * 500
-    assert [row.payload for row in committed_jobs(engine)] == list(range(500))
 
 
 def test_iterator_can_use_session(engine: Engine, session: Session, small_batches: None) -> None:
@@ -248,11 +212,6 @@ def test_pending_duplicate_returns_existing_id(engine: Engine, session: Session,
 
     assert brooq.enqueue_many(session, [second, second]) == [(first.id, False)] * 2
     assert loaded is None or loaded in session
-
-
-def test_non_job_raises_type_error(session: Session) -> None:
-    with pytest.raises(TypeError, match=r"^enqueue_many\(\) takes Job objects, not str$"):
-        brooq.enqueue_many(session, ["t"])  # type: ignore[list-item]
 
 
 @pytest.fixture

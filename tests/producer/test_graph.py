@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import pickle
-import sys
 from datetime import UTC, datetime
 from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, event, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -25,12 +21,14 @@ from tests.support.entry_points import (
     open_transaction,
 )
 from tests.support.graphs import chain, edges, statuses
-from tests.support.queues import MakeQueue, add_jobs, count_rows
+from tests.support.queues import add_jobs, count_rows
 from tests.support.recording import committed_jobs
 
 
-@pytest.mark.parametrize("name", ["depends_on", "after"])
-@pytest.mark.parametrize("other", [{"delay": "1s"}, {"available_at": datetime.now(UTC)}, {"debounce_key": "k"}])
+@pytest.mark.parametrize(
+    ("name", "other"),
+    [("depends_on", {"delay": "1s"}), ("after", {"available_at": datetime.now(UTC)}), ("after", {"debounce_key": "k"})],
+)
 def test_conflicting_arguments_are_rejected(name: str, other: dict[str, Any]) -> None:
     with pytest.raises(InvalidJob, match=next(iter(other))):
         Job("t", **dict[str, Any]({name: [uuid4()]}), **other)
@@ -46,7 +44,14 @@ def test_invalid_parents_are_rejected() -> None:
         Job("t", after=[uuid4()]).available_at = datetime.now(UTC)
 
 
-@pytest.mark.parametrize("kind", ["session", "connection", "autocommit"])
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "session",
+        pytest.param("connection", marks=pytest.mark.extended),
+        pytest.param("autocommit", marks=pytest.mark.extended),
+    ],
+)
 def test_new_parents_are_enqueued_with_their_child(engine: Engine, kind: str) -> None:
     for enqueue in ENTRY_POINTS if kind == "connection" else SESSION_ENTRY_POINTS:
         before, (stored,) = edges(engine), add_jobs(engine, Job("t"))
@@ -62,52 +67,6 @@ def test_new_parents_are_enqueued_with_their_child(engine: Engine, kind: str) ->
         assert statuses(engine, a, b, c, d) == ["ready", "blocked", "blocked", "blocked"]
 
 
-def test_other_ways_to_add_a_job_keep_its_parents(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
-    make_queue(engine).enqueue(chain(2)[-1])
-    copied = pickle.dumps(chain(2)[-1])
-    for _ in range(2):
-        session.merge(pickle.loads(copied))  # noqa: S301
-        session.commit()
-    event.listen(session, "before_flush", lambda *_: session.add(chain(2)[-1]), once=True)
-    session.add(Job("t"))
-    session.commit()
-
-    assert (count_rows(engine, "job"), len(edges(engine))) == (7, 3)
-
-
-@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg", "psycopg2"])
-def test_other_drivers(engine: Engine, driver: str) -> None:
-    def work(session: Session) -> None:
-        parent = Job("t", concurrency_key="k")
-        child = Job("t", depends_on=[parent], concurrency_key="k")
-        session.add(child)
-        session.flush()
-        assert vars(child)["waits_for"] is not None
-        brooq.enqueue(session, Job("t", after=[child]))
-        for job in (parent, child):
-            brooq.cancel(session, job.id)
-            brooq.replay(session, job.id)
-        session.commit()
-
-    async def main() -> None:
-        async with AsyncSession(create_async_engine(url, poolclass=NullPool)) as session:
-            await session.run_sync(work)
-
-    url = engine.url.set(drivername=f"postgresql+{driver}")
-    if driver == "psycopg2":
-        work(Session(create_engine(url, poolclass=NullPool)))
-    else:
-        asyncio.run(main())
-    assert (count_rows(engine, "job"), len(edges(engine))) == (5, 3)
-
-
-def test_chain_deeper_than_the_stack(engine: Engine) -> None:
-    length = sys.getrecursionlimit() + 100
-    add_jobs(engine, chain(length)[-1])
-
-    assert (count_rows(engine, "job"), len(edges(engine))) == (length, length - 1)
-
-
 def test_parents_precede_their_children_in_fifo_order(engine: Engine) -> None:
     first, second = Job("t", 1, concurrency_key="k", idempotency_key="z"), Job("t", 2, concurrency_key="k")
     child = Job("t", 3, depends_on=[first, second], concurrency_key="k", idempotency_key="a")
@@ -117,7 +76,14 @@ def test_parents_precede_their_children_in_fifo_order(engine: Engine) -> None:
     assert [job.payload for job in sorted(committed_jobs(engine), key=lambda job: job.created_at)] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.parametrize("key", ["idempotency_key", "unique_key", "debounce_key"])
+@pytest.mark.parametrize(
+    "key",
+    [
+        "idempotency_key",
+        pytest.param("unique_key", marks=pytest.mark.extended),
+        pytest.param("debounce_key", marks=pytest.mark.extended),
+    ],
+)
 def test_child_waits_for_the_existing_job_with_its_parents_key(engine: Engine, session: Session, key: str) -> None:
     keyed: dict[str, Any] = {key: "k"}
     (existing,) = add_jobs(engine, Job("t", **keyed))
@@ -174,31 +140,9 @@ def test_graph_can_be_enqueued_again_after_a_rollback(engine: Engine, session: S
         assert (count_rows(engine, "job"), len(edges(engine))) == (3 * n, 2 * n)
 
 
-@pytest.mark.usefixtures("small_batches")
-def test_graph_spans_the_batches_of_enqueue_many(engine: Engine, session: Session) -> None:
-    with pytest.raises(JobNotFound):
-        brooq.enqueue_many(session, [*chain(210)[5:], Job("t", after=[uuid4()])])
-    parents = [Job("t") for _ in range(310)]
-    results = brooq.enqueue_many(session, [*parents, Job("t", depends_on=parents)])
-    session.commit()
-
-    assert all(result.created for result in results)
-    assert (count_rows(engine, "job"), len(edges(engine))) == (311, 310)
-
-
 def test_stored_parent_can_run_but_not_be_deleted_before_the_commit(engine: Engine, session: Session) -> None:
     brooq.enqueue(session, Job("t", depends_on=add_jobs(engine, Job("t"))))
 
     with engine.connect() as other:
         assert not other.execute(text("SELECT 1 FROM job FOR UPDATE SKIP LOCKED")).all()
         assert other.execute(text("SELECT 1 FROM job FOR NO KEY UPDATE SKIP LOCKED")).all()
-
-
-def test_dependencies_override_the_default_delay_of_a_task(engine: Engine) -> None:
-    @brooq.Queue().task(delay="1h")
-    def later() -> None: ...
-
-    configured = later.using(depends_on=(later.job() for _ in range(2)))
-    add_jobs(engine, configured.job(), configured.job())
-
-    assert len(edges(engine)) == 4

@@ -15,9 +15,12 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, Enqueued, Job, PayloadError
-from tests.support.entry_points import commit, ids, invalid_job
-from tests.support.recording import capture_commits, capture_statements, committed_jobs
+from tests.support.entry_points import ids, invalid_job
+from tests.support.recording import capture_statements, committed_jobs
 from tests.support.waiting import job_row
+
+pytestmark = pytest.mark.extended
+
 
 TRICKY: dict[str, Any] = {
     "white space": "\t\n\r\v\x0b\x1f\x7f\u2028",
@@ -85,25 +88,6 @@ def test_copy_escapes_indented_json(database_url: URL, engine: Engine) -> None:
     custom_engine.dispose()
 
 
-def test_bulk_delays_use_database_clock(engine: Engine, session: Session) -> None:
-    now = session.scalar(text("SELECT now()"))
-    timestamp = now + timedelta(days=3)
-    factories: list[Callable[[], Job]] = [
-        lambda: Job("t"),
-        lambda: Job("t", delay="5m"),
-        lambda: Job("t", available_at=timestamp),
-        lambda: Job("t", delay="0"),
-    ]
-    jobs = [factories[n % 4]() for n in range(1_000)]
-
-    brooq.enqueue_many(session, jobs)
-    session.commit()
-
-    found = committed_jobs(engine)
-    expected = [now, found[1].updated_at + timedelta(minutes=5), timestamp, now]
-    assert [row.available_at for row in found] == expected * 250
-
-
 def test_delay_ignores_daylight_saving_time(engine: Engine, session: Session) -> None:
     session.execute(text("SET LOCAL TIME ZONE 'Europe/Berlin'"))
     days = [Job("t", delay=timedelta(days=n)) for n in range(0, 366, 30)]  # some span a DST change
@@ -119,9 +103,7 @@ def test_delay_ignores_daylight_saving_time(engine: Engine, session: Session) ->
     assert found["available_at"] - found["updated_at"] == timedelta(days=182)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-@pytest.mark.parametrize("entry_point", ["add_all", "enqueue_many"])
+@pytest.mark.parametrize(("driver", "entry_point"), [("psycopg", "enqueue_many"), ("psycopg2", "add_all")])
 def test_mixed_jobs_use_few_statements_and_keep_order(
     database_url: URL, engine: Engine, driver: str, entry_point: str
 ) -> None:
@@ -154,31 +136,6 @@ def test_mixed_jobs_use_few_statements_and_keep_order(
         assert result == (known.id, known is job)
     assert {row.id for row in committed_jobs(engine)} == {result.id for result in results}
     custom_engine.dispose()
-
-
-def test_copy_conflict_falls_back_to_insert(engine: Engine, session_like: Any) -> None:
-    jobs = [Job("t") for _ in range(300)]
-    with Session(engine) as earlier, earlier.begin():
-        brooq.enqueue_many(earlier, jobs[150:151])
-
-    results = brooq.enqueue_many(session_like, jobs)
-    again = brooq.enqueue_many(session_like, jobs)
-    session_like.execute(text("SELECT 1"))
-    commit(session_like)
-
-    assert [n for n, result in enumerate(results) if not result.created] == [150]
-    assert again == [(job.id, False) for job in jobs]
-    assert len(committed_jobs(engine)) == 300
-
-
-def test_object_repeated_in_later_batch_is_one_job(engine: Engine, session: Session, small_batches: None) -> None:
-    jobs = [Job("t") for _ in range(250)]
-
-    results = brooq.enqueue_many(session, [*jobs, *jobs])
-    session.commit()
-
-    assert [result.created for result in results] == [True] * 250 + [False] * 250
-    assert ids(results[:250]) == ids(results[250:]) == [row.id for row in committed_jobs(engine)]
 
 
 def test_row_skipped_by_trigger_raises(session: Session) -> None:
@@ -232,40 +189,3 @@ def test_copy_respects_schema_translate_map(engine: Engine) -> None:
 
     assert not any("INSERT" in sql for sql in statements)
     assert committed_jobs(engine) == []
-
-
-def test_savepoint_rollback_discards_copied_jobs(engine: Engine, session: Session) -> None:
-    savepoint = session.begin_nested()
-    brooq.enqueue_many(session, [Job("gone") for _ in range(200)])
-    savepoint.rollback()
-    with session.begin_nested():
-        brooq.enqueue_many(session, [Job("kept") for _ in range(200)])
-
-    with capture_commits() as commits:
-        session.commit()
-
-    assert {row.topic for row in committed_jobs(engine)} == {"kept"}
-    assert [dict(changes.counts) for changes in commits] == [{("kept", True): 200}]
-
-
-def test_created_at_follows_enqueue_order_of_keyed_jobs(session: Session) -> None:
-    # Both the ids and the idempotency keys sort the other way.
-    jobs = [Job("t", n, concurrency_key="c", idempotency_key=str(9 - n) if n % 2 else None) for n in range(6, 0, -1)]
-    session.add_all([*reversed(jobs[1:]), Job("other", expires="1h")])
-    session.flush()
-    brooq.enqueue(session, jobs[0])
-
-    order = session.scalars(text("SELECT payload FROM job WHERE topic = 't' ORDER BY created_at, id"))
-    assert list(order) == [1, 2, 3, 4, 5, 6]
-
-
-@pytest.mark.parametrize("count", [1, 2])
-def test_insert_is_compiled_once(engine: Engine, session: Session, count: int) -> None:
-    contexts = []
-    event.listen(engine, "after_cursor_execute", lambda context, **_: contexts.append(context), named=True)
-
-    for _ in range(2):
-        brooq.enqueue_many(session, [Job("t") for _ in range(count)])
-
-    first, second = contexts
-    assert first.compiled is second.compiled

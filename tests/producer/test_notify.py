@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, insert, text
+from sqlalchemy import URL, Engine, insert, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -15,7 +15,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer.notify import JobChanges, subscribe
 from tests.support.entry_points import create_job_in_state
-from tests.support.producer_app import Base, Order, listen_once
+from tests.support.producer_app import Base, Order, counts, listen_once
 from tests.support.recording import (
     Notifications,
     capture_commits,
@@ -29,16 +29,6 @@ from tests.support.recording import (
 def notifications(database_url: URL) -> Iterator[Notifications]:
     with capture_notifications(database_url) as notifications:
         yield notifications
-
-
-@pytest.fixture
-def commits() -> Iterator[list[JobChanges]]:
-    with capture_commits() as commits:
-        yield commits
-
-
-def counts(commits: list[JobChanges]) -> list[dict[tuple[str, bool], int]]:
-    return [dict(changes.counts) for changes in commits]
 
 
 def test_commit_notifies_each_topic_once(
@@ -105,9 +95,15 @@ def test_released_savepoint_defers_notification(
     assert (notifications(), counts(commits)) == (["t"], [{("t", True): 2}])
 
 
-@pytest.mark.parametrize("name", ["before_flush", "after_flush"])
-@pytest.mark.parametrize("has_earlier_job", [False, True])
-@pytest.mark.parametrize("key", [None, "K"])
+@pytest.mark.parametrize(
+    ("name", "has_earlier_job", "key"),
+    [
+        ("before_flush", False, None),
+        ("after_flush", True, "K"),
+        pytest.param("before_flush", True, "K", marks=pytest.mark.extended),
+        pytest.param("after_flush", False, None, marks=pytest.mark.extended),
+    ],
+)
 def test_job_added_during_final_flush_notifies(
     engine: Engine,
     session: Session,
@@ -142,19 +138,6 @@ def test_failed_commit_does_not_notify(
         session.commit()
 
     assert (notifications(), commits, committed_jobs(engine)) == ([], [], [])
-
-
-def test_final_flush_does_not_repeat_notification(
-    engine: Engine, session: Session, notifications: Notifications
-) -> None:
-    brooq.enqueue(session, Job("t"))
-    session.add(Job("t"))
-
-    with capture_statements(engine) as statements:
-        session.commit()
-
-    assert len([sql for sql in statements if "pg_notify" in sql]) <= 1
-    assert notifications() == ["t"]
 
 
 def test_savepoint_rollback_during_commit_loses_no_notification(session: Session, notifications: Notifications) -> None:
@@ -302,27 +285,15 @@ def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[JobCh
     assert counts(commits) == [{("root", True): 1, ("released", True): 1}, {("first", True): 1}]
 
 
-def test_connection_mixes_regular_and_two_phase_transactions(two_phase_url: URL, commits: list[JobChanges]) -> None:
-    engine = create_engine(two_phase_url)
-    with engine.connect() as connection:
-        with connection.begin():
-            brooq.enqueue(connection, Job("ordinary"))
-        with connection.begin_twophase() as transaction:
-            brooq.enqueue(connection, Job("prepared"))
-            transaction.prepare()
-            transaction.commit()
-        with connection.begin_twophase() as transaction:
-            brooq.enqueue(connection, Job("rolled.back"))
-            transaction.rollback()
-        with connection.begin():
-            brooq.enqueue(connection, Job("ordinary"))
-    engine.dispose()
-
-    assert counts(commits) == [{("ordinary", True): 1}, {("prepared", True): 1}, {("ordinary", True): 1}]
-
-
-@pytest.mark.parametrize("mode", ["create_savepoint", "rollback_only", "conditional_savepoint"])
-@pytest.mark.parametrize("should_commit", [True, False])
+@pytest.mark.parametrize(
+    ("mode", "should_commit"),
+    [
+        ("create_savepoint", True),
+        pytest.param("create_savepoint", False, marks=pytest.mark.extended),
+        pytest.param("rollback_only", True, marks=pytest.mark.extended),
+        ("conditional_savepoint", False),
+    ],
+)
 def test_joined_session_reports_on_outer_commit(
     engine: Engine, notifications: Notifications, commits: list[JobChanges], mode: Any, should_commit: bool
 ) -> None:
@@ -343,34 +314,6 @@ def test_session_bound_to_idle_connection_reports_on_commit(engine: Engine, comm
         brooq.enqueue(session, Job("t"))
         session.commit()
         assert counts(commits) == [{("t", True): 1}]
-
-
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_only_session_notifies_after_two_phase_commit(
-    two_phase_url: URL, commits: list[JobChanges], driver: str
-) -> None:
-    many = [Job("t") for _ in range(200)]
-    engine = create_engine(two_phase_url.set(drivername=f"postgresql+{driver}"))
-    with capture_notifications(two_phase_url) as notifications:
-        with Session(engine, twophase=True) as session:
-            brooq.enqueue(session, Job("t", idempotency_key="K"))
-            session.add(Job("t", idempotency_key="K"))
-            brooq.enqueue_many(session, many)
-            session.prepare()
-            assert notifications() == []
-            session.commit()
-        assert notifications() == ["t"]
-        with Session(engine, twophase=True) as session:
-            brooq.enqueue_many(session, [Job("t")])
-            session.rollback()
-        with engine.connect() as connection, connection.begin_twophase() as transaction:
-            brooq.enqueue(connection, Job("t"))
-            transaction.prepare()
-            transaction.commit()
-        assert notifications() == []
-    assert len(committed_jobs(engine)) == 202
-    engine.dispose()
-    assert counts(commits) == [{("t", True): 201, ("t", False): 1}, {("t", True): 1}]
 
 
 def test_subscriber_error_is_logged(

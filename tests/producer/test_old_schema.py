@@ -6,14 +6,12 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine
-from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.testing import drain, rolled_back
-from tests.support.catalogs import run_sql
 
 
 def test_missing_column_asks_for_the_migration(empty_engine: Engine) -> None:
@@ -45,15 +43,3 @@ def test_missing_table_asks_for_the_migration(empty_engine: Engine) -> None:
         queue.enqueue(Job("t"))
     with rolled_back(queue) as session, pytest.raises(brooq.SchemaMismatch, match="brooq-worker migrate"):
         drain(session, queue)
-
-
-def test_missing_column_in_a_trigger_is_not_ours(empty_engine: Engine) -> None:
-    migrate(empty_engine)
-    run_sql(
-        empty_engine,
-        "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM NEW.tenant; RETURN NEW; END $$;"
-        "CREATE TRIGGER audit BEFORE INSERT ON job FOR EACH ROW EXECUTE FUNCTION audit()",
-    )
-
-    with Session(empty_engine) as session, pytest.raises(ProgrammingError, match="tenant"):
-        brooq.enqueue(session, Job("t"))

@@ -48,7 +48,13 @@ ROLES: Final[dict[str, tuple[Action, list[str]]]] = {
 }
 
 
-@pytest.mark.parametrize(("action", "privileges"), ROLES.values(), ids=ROLES)
+@pytest.mark.parametrize(
+    ("action", "privileges"),
+    [
+        pytest.param(*role, id=name, marks=pytest.mark.extended if name in {"cancel", "depend", "replay"} else ())
+        for name, role in ROLES.items()
+    ],
+)
 def test_listed_privileges_suffice(engine: Engine, other_role: Engine, action: Action, privileges: list[str]) -> None:
     (job_id,) = add_jobs(engine, Job("t", unique_key="k"))
     for privilege in privileges:

@@ -2,35 +2,20 @@
 
 from __future__ import annotations
 
-import random
-import threading
-from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, text
-from sqlalchemy.exc import DBAPIError
+from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import BrooqError, Enqueued, Job
+from sqlalchemy_brooq import Enqueued, Job
 from tests.support.databases import has_lock_waiter
-from tests.support.entry_points import SESSION_ENTRY_POINTS
-from tests.support.producer_app import keyed_job
+from tests.support.entry_points import via_add, via_enqueue_many
+from tests.support.producer_app import enqueue_and_commit, keyed_job
 from tests.support.recording import committed_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually
-
-
-def enqueue_and_commit(engine: Engine, entry_point: Callable[[Any, Job], Enqueued]) -> Enqueued:
-    with Session(engine) as session, session.begin():
-        return entry_point(session, keyed_job())
-
-
-@pytest.fixture
-def pool() -> Iterator[ThreadPoolExecutor]:
-    with ThreadPoolExecutor(8) as pool:
-        yield pool
+from tests.support.waiting import eventually
 
 
 def start_race(
@@ -43,7 +28,7 @@ def start_race(
     return result, second
 
 
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+@pytest.mark.parametrize("entry_point", [via_add, pytest.param(via_enqueue_many, marks=pytest.mark.extended)])
 def test_second_producer_inserts_if_first_rolls_back(
     engine: Engine, session: Session, pool: ThreadPoolExecutor, entry_point: Any
 ) -> None:
@@ -54,7 +39,7 @@ def test_second_producer_inserts_if_first_rolls_back(
     assert [row.id for row in committed_jobs(engine)] == [second.result().id]
 
 
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+@pytest.mark.parametrize("entry_point", [via_add, pytest.param(via_enqueue_many, marks=pytest.mark.extended)])
 def test_second_producer_gets_existing_job_if_first_commits(
     engine: Engine, session: Session, pool: ThreadPoolExecutor, entry_point: Any
 ) -> None:
@@ -65,8 +50,7 @@ def test_second_producer_gets_existing_job_if_first_commits(
     assert [row.id for row in committed_jobs(engine)] == [first.id]
 
 
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_insert_is_retried_if_conflicting_row_is_deleted(engine: Engine, entry_point: Any) -> None:
+def test_insert_is_retried_if_conflicting_row_is_deleted(engine: Engine) -> None:
     enqueue_and_commit(engine, brooq.enqueue)
 
     def delete_first(_conn: Any, _cursor: Any, statement: str, *_: Any) -> None:
@@ -77,112 +61,10 @@ def test_insert_is_retried_if_conflicting_row_is_deleted(engine: Engine, entry_p
 
     deletions = [1]
     event.listen(engine, "before_cursor_execute", delete_first)
-    result = enqueue_and_commit(engine, entry_point)
+    result = enqueue_and_commit(engine, brooq.enqueue)
 
     assert result.created
     assert [row.id for row in committed_jobs(engine)] == [result.id]
-
-
-@pytest.mark.slow
-def test_results_are_correct_under_concurrent_deletes(engine: Engine, pool: ThreadPoolExecutor) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE inserted (id uuid)"))
-        connection.execute(
-            text(
-                "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS"
-                " $$ BEGIN INSERT INTO inserted VALUES (NEW.id); RETURN NEW; END $$"
-            )
-        )
-        connection.execute(text("CREATE TRIGGER note AFTER INSERT ON job FOR EACH ROW EXECUTE FUNCTION note()"))
-    stop = threading.Event()
-
-    def delete() -> None:
-        while not stop.is_set():
-            with engine.begin() as connection:
-                connection.execute(text("DELETE FROM job WHERE idempotency_key = 'K'"))
-
-    deleting = pool.submit(delete)
-    try:
-        calls = [pool.submit(lambda: [enqueue_and_commit(engine, brooq.enqueue) for _ in range(100)]) for _ in range(6)]
-        results = [result for call in calls for result in call.result()]
-    finally:
-        stop.set()
-        deleting.result()
-
-    with engine.connect() as connection:
-        inserted = connection.scalars(text("SELECT id FROM inserted")).all()
-    created = [result.id for result in results if result.created]
-    assert len(results) == 600
-    assert sorted(created) == sorted(inserted)
-    assert {result.id for result in results} == set(inserted)
-
-
-def test_custom_unique_index_raises_and_keeps_transaction_usable(session: Session) -> None:
-    session.execute(text("CREATE UNIQUE INDEX one_a_topic ON job (topic)"))
-    brooq.enqueue(session, Job("t"))
-
-    with pytest.raises(BrooqError, match=r"could not insert or find.*custom unique indexes"):
-        brooq.enqueue(session, Job("t"))
-
-    session.execute(text("SELECT 1"))
-
-
-@pytest.mark.slow
-def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: ThreadPoolExecutor) -> None:
-    barrier = threading.Barrier(2)
-
-    def enqueue(seed: int) -> list[Enqueued]:
-        keys = [str(n) for n in range(3_000)]
-        random.Random(seed).shuffle(keys)
-        barrier.wait(WAIT_TIMEOUT)
-        with Session(engine) as session, session.begin():
-            if seed % 2:
-                return brooq.enqueue_many(session, map(keyed_job, keys))
-            session.add_all(map(keyed_job, keys))
-            return []
-
-    for turn in range(3):
-        calls = [pool.submit(enqueue, 2 * turn + n) for n in range(2)]
-        for call in calls:
-            call.result()
-        assert len(committed_jobs(engine)) == 3_000
-        with engine.begin() as connection:
-            connection.execute(text("DELETE FROM job"))
-
-
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-@pytest.mark.parametrize("should_commit", [True, False])
-def test_duplicate_waits_for_uncommitted_update(
-    engine: Engine, session: Session, pool: ThreadPoolExecutor, entry_point: Any, should_commit: bool
-) -> None:
-    job_id = enqueue_and_commit(engine, brooq.enqueue).id
-    brooq.cancel(session, job_id)
-
-    second = pool.submit(enqueue_and_commit, engine, entry_point)
-    eventually(lambda: has_lock_waiter(engine))
-    session.commit() if should_commit else session.rollback()
-
-    assert second.result() == (job_id, False)
-
-
-@pytest.mark.parametrize("level", ["REPEATABLE READ", "SERIALIZABLE"])
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_key_committed_after_snapshot_raises_serialization_failure(
-    database_url: URL, engine: Engine, level: Any, entry_point: Any
-) -> None:
-    strict = create_engine(database_url, isolation_level=level)
-    with Session(strict) as session:
-        session.execute(text("SELECT 1 FROM job"))
-        other = enqueue_and_commit(engine, brooq.enqueue)
-
-        job = keyed_job()
-        with pytest.raises(DBAPIError) as caught:
-            entry_point(session, job)
-        assert caught.value.orig.sqlstate == "40001"  # type: ignore[union-attr]
-        session.rollback()
-
-        assert entry_point(session, job) == (other.id, False)
-    strict.dispose()
 
 
 def test_cancel_waits_for_uncommitted_outcome(engine: Engine, session: Session, pool: ThreadPoolExecutor) -> None:

@@ -17,6 +17,8 @@ from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_o
 from tests.support.recording import committed_jobs
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 
 def replay(engine: Engine, job_id: UUID) -> UUID:
     with engine.begin() as connection:

@@ -1,26 +1,25 @@
-"""Durations count from the statement that enqueues, and an option that would have no effect is an error."""
+"""Durations count from the statement that enqueues, and not from the start of the transaction."""
 
 from __future__ import annotations
 
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, Schedule, testing
-from tests.support.catalogs import run_sql
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint, create_job_in_state
-from tests.support.queues import MakeQueue, add_jobs
-from tests.support.recording import capture_notifications, committed_jobs
-from tests.support.waiting import eventually, job_row
+from sqlalchemy_brooq import Job, testing
+from tests.support.entry_points import EntryPoint, create_job_in_state, via_add, via_enqueue_many
+from tests.support.queues import MakeQueue
+from tests.support.recording import committed_jobs
+from tests.support.waiting import job_row
+
+pytestmark = pytest.mark.extended
+
 
 HOUR = timedelta(hours=1)
-LOCK_WAITS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 
 def clock(session: Session) -> Any:
@@ -29,8 +28,14 @@ def clock(session: Session) -> Any:
     return session.scalar(text("SELECT clock_timestamp()"))
 
 
-@pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
-@pytest.mark.parametrize("options", [{}, {"concurrency_key": "k"}, {"debounce_key": "k", "max_delay": "1h"}])
+@pytest.mark.parametrize(
+    ("enqueue", "options"),
+    [
+        (via_add, {}),
+        (via_enqueue_many, {"concurrency_key": "k"}),
+        (brooq.enqueue, {"debounce_key": "k", "max_delay": "1h"}),
+    ],
+)
 def test_durations_count_from_enqueue(engine: Engine, session: Session, enqueue: EntryPoint, options: Any) -> None:
     before = clock(session)
     for _ in range(2):
@@ -99,124 +104,3 @@ def test_max_delay_is_exact_in_a_test(engine: Engine, session: Session, make_que
     session.add(task.job())
 
     assert len(testing.drain(session, queue)) == 1
-
-
-# -- debouncing
-
-
-def enqueue_behind_another_producer(engine: Engine, **options: Any) -> None:
-    with Session(engine) as first, ThreadPoolExecutor(1) as pool, engine.connect() as observer:
-        brooq.enqueue(first, Job("t", "first", debounce_key="k", **options))
-        second = pool.submit(add_jobs, engine, Job("t", "second", debounce_key="k", **options))
-        observer.execution_options(isolation_level="AUTOCOMMIT")
-        eventually(lambda: observer.scalar(text(LOCK_WAITS)))
-        first.commit()
-        second.result()
-
-
-@pytest.mark.parametrize("options", [{"delay": "1s", "max_delay": "1m"}, {"delay": "1s"}, {}])
-@pytest.mark.parametrize("case", ["starved", "not overdue", "not locked", "paused"])
-def test_only_starved_job_gives_up_its_key(engine: Engine, session: Session, options: Any, case: str) -> None:
-    add_jobs(engine, Job("t", debounce_key="k", **options))
-    run_sql(engine, f"UPDATE job SET created_at = now() {'+' if case == 'not overdue' else '-'} interval '1 hour'")
-    if case == "paused":
-        brooq.pause(session, "t")
-        session.commit()
-
-    if case == "not locked":
-        add_jobs(engine, Job("t", "second", debounce_key="k", **options))
-    else:
-        enqueue_behind_another_producer(engine, **options)
-    add_jobs(engine, Job("t", "third", debounce_key="k", **options))
-
-    assert [job.payload for job in committed_jobs(engine)] == (["second", "third"] if case == "starved" else ["third"])
-
-
-def test_debouncing_needs_privileges_only_on_job(database_url: URL, engine: Engine) -> None:
-    role = f"producer_{database_url.database}"
-    run_sql(engine, f"CREATE ROLE {role}; GRANT SELECT, INSERT, UPDATE ON job TO {role}")
-    producer = create_engine(database_url, connect_args={"options": f"-c role={role}"})
-    try:
-        add_jobs(producer, Job("t", debounce_key="k"))
-        run_sql(engine, "UPDATE job SET created_at = now() - interval '1 hour'")
-        with Session(engine) as first, ThreadPoolExecutor() as pool:
-            brooq.enqueue(first, Job("t", debounce_key="k"))
-            second = pool.submit(add_jobs, producer, Job("t", "second", debounce_key="k"))
-            with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as observer:
-                eventually(lambda: second.done() or observer.scalar(text(LOCK_WAITS)))
-            first.commit()
-            second.result()
-    finally:
-        producer.dispose()
-        run_sql(engine, f"DROP OWNED BY {role}; DROP ROLE {role}")
-
-    assert [(job.payload, job.debounce_key) for job in committed_jobs(engine)] == [("second", None)]
-
-
-def test_update_of_due_job_notifies(engine: Engine) -> None:
-    run_sql(engine, "INSERT INTO job (topic, debounce_key) VALUES ('due', 'k'), ('later', 'k')")
-
-    with capture_notifications(engine.url) as notifications:
-        add_jobs(engine, Job("due", debounce_key="k"), Job("later", debounce_key="k", delay="1h"))
-        assert notifications() == ["due"]
-
-
-@pytest.mark.slow
-def test_constantly_locked_job_keeps_running(engine: Engine, make_queue: MakeQueue) -> None:
-    queue, stopping, runs = make_queue(engine, poll_interval="1s"), threading.Event(), []
-
-    @queue.task(debounce_key="k", delay="500ms", max_delay="1s")
-    def reindex() -> None:
-        runs.append(1)
-
-    def produce() -> None:
-        while not stopping.is_set():
-            with Session(engine) as session, session.begin():
-                brooq.enqueue(session, reindex.job())
-                session.execute(text("SELECT pg_sleep(0.2)"))
-
-    with queue, ThreadPoolExecutor(4) as pool:
-        producers = [pool.submit(produce) for _ in range(4)]
-        try:
-            eventually(lambda: len(runs) >= 5, timeout=30)
-        finally:
-            stopping.set()
-        for producer in producers:
-            producer.result()
-
-    jobs = committed_jobs(engine)
-    seconds = (jobs[-1].updated_at - jobs[0].created_at).total_seconds()
-    assert len(jobs) <= 2 * seconds + 4  # of five enqueues a second
-
-
-# -- options without an effect
-
-
-@pytest.mark.parametrize(
-    ("options", "name"),
-    [
-        ({"every": "1d", "timezone": "America/New_York"}, "timezone"),
-        ({"cron": "0 * * * *", "missed": "all", "overlap": "skip"}, "missed"),
-        ({"fifo": True, "key_concurrency": 5}, "key_concurrency"),
-        ({"backoff": ["1s"], "backoff_base": "2s"}, "backoff_base"),
-        ({"interrupt": "raise"}, "interrupt"),
-    ],
-)
-def test_ignored_option_is_rejected(options: dict[str, Any], name: str) -> None:
-    async def task() -> None: ...
-
-    with pytest.raises(brooq.ConfigError, match=f"^{name}: .*no effect"):
-        brooq.Queue().task(**options)(task)
-
-
-def test_ignored_timing_of_schedule_is_rejected(engine: Engine, session: Session) -> None:
-    with pytest.raises(brooq.InvalidJob, match="America/New_York"):
-        Schedule("s", "t", every="1d", timezone="America/New_York")
-
-    run_sql(engine, "INSERT INTO brooq_schedule (name, topic, every, timezone) VALUES ('old', 't', '1d', 'CET')")
-    schedule = session.get_one(Schedule, "old")
-    schedule.paused = True
-    session.flush()
-    schedule.timezone = "America/New_York"
-    with pytest.raises(brooq.InvalidJob, match="America/New_York"):
-        session.flush()

@@ -1,4 +1,4 @@
-"""Every entry point behaves the same in every kind of transaction, on every driver."""
+"""Every entry point behaves the same in every kind of transaction, whatever the driver."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, JobNotFound
 from sqlalchemy_brooq.util.uuid7 import new_id
-from tests.support.entry_points import TRANSACTION_KINDS, committed_probes, create_probe_table, open_transaction
+from tests.support.entry_points import committed_probes, create_probe_table, open_transaction
 from tests.support.recording import Notifications, capture_commits, capture_notifications, committed_jobs
 
 OpenTransaction = Callable[[AsyncEngine], AbstractAsyncContextManager[Any]]
@@ -68,10 +68,6 @@ async def joined(engine: AsyncEngine) -> AsyncIterator[Any]:
 async def autocommit(engine: AsyncEngine) -> AsyncIterator[Any]:
     async with AsyncSession(engine.execution_options(isolation_level="AUTOCOMMIT")) as session, session.begin():
         yield session
-
-
-ASYNC_TRANSACTIONS: list[OpenTransaction] = [session, savepoint, scoped_session, connection, joined, autocommit]
-SYNC_TRANSACTIONS = [*TRANSACTION_KINDS, "joined"]
 
 
 async def maybe_await(result: Any) -> Any:
@@ -131,8 +127,19 @@ def check(engine: Engine, notifications: Notifications, commits: list[Any], *, h
     assert set(notifications()) == {"t", "many", "added"} - (set() if has_added else {"added"})
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-@pytest.mark.parametrize("kind", SYNC_TRANSACTIONS)
+@pytest.mark.parametrize(
+    ("driver", "kind"),
+    [
+        ("psycopg", "session"),
+        ("psycopg", "connection"),
+        pytest.param("psycopg", "savepoint", marks=pytest.mark.extended),
+        pytest.param("psycopg", "autocommit", marks=pytest.mark.extended),
+        pytest.param("psycopg", "host", marks=pytest.mark.extended),
+        pytest.param("psycopg", "joined", marks=pytest.mark.extended),
+        pytest.param("psycopg2", "scoped_session", marks=pytest.mark.extended),
+        pytest.param("psycopg2", "autocommit", marks=pytest.mark.extended),
+    ],
+)
 def test_sync_entry_points(database_url: URL, prepared: Engine, driver: str, kind: str) -> None:
     custom_engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"))
 
@@ -143,8 +150,17 @@ def test_sync_entry_points(database_url: URL, prepared: Engine, driver: str, kin
     custom_engine.dispose()
 
 
-@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
-@pytest.mark.parametrize("session_like", ASYNC_TRANSACTIONS)
+@pytest.mark.parametrize(
+    ("driver", "session_like"),
+    [
+        ("psycopg_async", session),
+        pytest.param("psycopg_async", connection, marks=pytest.mark.extended),
+        pytest.param("psycopg_async", joined, marks=pytest.mark.extended),
+        pytest.param("asyncpg", savepoint, marks=pytest.mark.extended),
+        pytest.param("asyncpg", scoped_session, marks=pytest.mark.extended),
+        pytest.param("asyncpg", autocommit, marks=pytest.mark.extended),
+    ],
+)
 def test_async_entry_points(database_url: URL, prepared: Engine, driver: str, session_like: OpenTransaction) -> None:
     async def main() -> None:
         custom_engine = create_async_engine(database_url.set(drivername=f"postgresql+{driver}"))

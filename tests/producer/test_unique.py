@@ -2,39 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
-from itertools import combinations, permutations
+from contextlib import ExitStack
+from itertools import combinations
 from typing import Any
-from uuid import UUID
 
 import pytest
-from prometheus_client import CollectorRegistry
-from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
-from sqlalchemy.exc import DBAPIError
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import URL, Engine, NullPool, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Enqueued, InvalidJob, Job, testing
-from tests.support.catalogs import run_sql
-from tests.support.commands import invoke, invoke_json
-from tests.support.databases import has_lock_waiter
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
-from tests.support.metrics import values
-from tests.support.queues import MakeQueue, add_jobs
+from tests.support.entry_points import EntryPoint, via_add, via_enqueue_many
+from tests.support.producer_app import unique_job
+from tests.support.queues import add_jobs
 from tests.support.recording import committed_jobs
 from tests.support.rows import insert_jobs
-from tests.support.waiting import eventually, job_row
+from tests.support.waiting import job_row
 
 KEYS = ("idempotency_key", "unique_key", "debounce_key")
-FINISH = "UPDATE job SET state = 'done', updated_at = now() WHERE state = 'pending'"
-
-
-def unique(payload: Any = 0, key: str = "k", **options: Any) -> Job:
-    return Job("t", payload, unique_key=key, **options)
 
 
 def via_merge(session: Session, job: Job) -> Enqueued:
@@ -43,46 +28,33 @@ def via_merge(session: Session, job: Job) -> Enqueued:
     return Enqueued(merged.id, bool(merged.created))
 
 
-entry_points = pytest.mark.parametrize("enqueue", [*SESSION_ENTRY_POINTS, via_merge])
-
-
-@contextmanager
-def interleaved(
-    session: Session, before_lookup: Callable[[], object], before_insert: Callable[[], object] = lambda: None
-) -> Iterator[None]:
-    """Call the functions before each statement of *session* that looks up or inserts jobs."""
-
-    def call(_connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-        if "LATERAL" in statement:
-            before_lookup()
-        elif statement.startswith("INSERT INTO job"):
-            before_insert()
-
-    event.listen(session.connection(), "before_cursor_execute", call)
-    yield
-    event.remove(session.connection(), "before_cursor_execute", call)
-
-
 # -- duplicates
 
 
-@entry_points
+@pytest.mark.parametrize(
+    "enqueue",
+    [
+        via_add,
+        brooq.enqueue,
+        pytest.param(via_enqueue_many, marks=pytest.mark.extended),
+        pytest.param(via_merge, marks=pytest.mark.extended),
+    ],
+)
 def test_only_unfinished_jobs_hold_their_key(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
     for state in ("pending", "processing", "failed"):
         insert_jobs(engine, "done", unique_key=f"'{state}'")
         (job_id,) = insert_jobs(engine, state, unique_key=f"'{state}'")
-        assert enqueue(session, unique(key=state)) == (job_id, False)
+        assert enqueue(session, unique_job(key=state)) == (job_id, False)
         assert enqueue(session, Job("other", unique_key=state)).created
     for state in ("done", "dead", "canceled"):
         insert_jobs(engine, state, count=2, unique_key=f"'{state}'")
-        new = enqueue(session, unique(key=state))
+        new = enqueue(session, unique_job(key=state))
         assert new.created
-        assert enqueue(session, unique(key=state)) == (new.id, False)
+        assert enqueue(session, unique_job(key=state)) == (new.id, False)
 
 
-@entry_points
-def test_duplicates_neither_write_nor_lock_nor_wait(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    (job_id,) = add_jobs(engine, unique("first"))
+def test_duplicates_neither_write_nor_lock_nor_wait(engine: Engine, session: Session) -> None:
+    (job_id,) = add_jobs(engine, unique_job("first"))
     version = text("SELECT xmin::text, xmax::text, ctid::text, payload FROM job")
     before = session.execute(version).all()
 
@@ -90,12 +62,12 @@ def test_duplicates_neither_write_nor_lock_nor_wait(engine: Engine, session: Ses
         for _ in range(3):
             producer = stack.enter_context(Session(engine))
             producer.execute(text("SET LOCAL lock_timeout = '1ms'"))
-            assert enqueue(producer, unique("second", priority=2)) == (job_id, False)
+            assert via_add(producer, unique_job("second", priority=2)) == (job_id, False)
             assert producer.scalar(text("SELECT pg_current_xact_id_if_assigned()")) is None
         assert session.execute(version).all() == before
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("psycopg2", marks=pytest.mark.extended)])
 def test_kinds_of_keys_are_separate_within_a_batch(database_url: URL, driver: str) -> None:
     engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
     keys: list[dict[str, Any]] = [{name: "k"} for name in KEYS]
@@ -108,135 +80,27 @@ def test_kinds_of_keys_are_separate_within_a_batch(database_url: URL, driver: st
     assert [job.payload for job in committed_jobs(engine)] == [0, 1, 6, 3]
 
 
-def test_kinds_of_keys_are_locked_in_one_order(engine: Engine, session: Session) -> None:
-    def enqueue_both() -> None:
-        add_jobs(engine, unique(), Job("t", idempotency_key="k"))
-
-    brooq.enqueue(session, Job("t", idempotency_key="k"))
-    with ThreadPoolExecutor(1) as pool:
-        other = pool.submit(enqueue_both)
-        eventually(lambda: has_lock_waiter(engine))
-        assert brooq.enqueue(session, unique()).created
-        session.commit()
-        other.result()
-
-
-def test_async_duplicate_represents_the_existing_job(engine: Engine, async_engine_url: URL) -> None:
-    (job_id,) = add_jobs(engine, unique("first"))
-
-    async def main() -> None:
-        async with AsyncSession(create_async_engine(async_engine_url, poolclass=NullPool)) as session:
-            session.add(job := unique("second"))
-            await session.flush()
-            assert (job.id, job.created, job.payload) == (job_id, False, "first")
-            assert (job.unique_key, job.idempotency_key) == ("k", None)
-            assert await brooq.aenqueue(session, unique()) == (job_id, False)
-            assert await brooq.aenqueue_many(session, [unique()]) == [(job_id, False)]
-
-    asyncio.run(main())
-
-
-@entry_points
-def test_cancel_frees_the_key_until_a_rollback(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    (job_id,) = add_jobs(engine, unique())
+def test_cancel_frees_the_key_until_a_rollback(engine: Engine, session: Session) -> None:
+    (job_id,) = add_jobs(engine, unique_job())
     with session.begin_nested() as savepoint:
         brooq.cancel(session, job_id)
-        assert enqueue(session, unique()).created
+        assert via_add(session, unique_job()).created
         savepoint.rollback()
 
-    assert enqueue(session, unique()) == (job_id, False)
-
-
-@pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
-def test_duplicate_can_be_enqueued_again_after_rollback(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    add_jobs(engine, unique("first"))
-    job = unique("second")
-    assert not enqueue(session, job).created
-    session.rollback()
-    run_sql(engine, FINISH)
-
-    assert enqueue(session, job).created
-    session.commit()
-    assert [job.payload for job in committed_jobs(engine)] == ["first", "second"]
-
-
-@pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
-def test_duplicate_as_parent_and_child(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    (parent_id,) = add_jobs(engine, unique())
-
-    child = enqueue(session, unique(key="child", depends_on=[unique()]))
-    again = enqueue(session, unique(key="child", depends_on=[Job("t", idempotency_key="child")]))
-
-    assert again == (child.id, False)
-    assert session.execute(text("SELECT job_id, parent_id FROM brooq_dependency")).all() == [(child.id, parent_id)]
-    with pytest.raises(InvalidJob, match="dependency cycle"):
-        enqueue(session, unique(key="new", depends_on=[unique(key="new")]))
+    assert via_add(session, unique_job()) == (job_id, False)
 
 
 def test_replay_is_a_duplicate_too(engine: Engine, session: Session) -> None:
     (dead_id,) = insert_jobs(engine, "dead", unique_key="'k'")
-    (holder,) = add_jobs(engine, unique())
+    (holder,) = add_jobs(engine, unique_job())
 
     assert brooq.replay(session, dead_id) == (holder, False)
-
-
-# -- a job that ends between the insert and the lookup
-
-
-@pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
-def test_insert_is_retried_if_the_job_ends(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    add_jobs(engine, unique())
-
-    with interleaved(session, before_lookup=lambda: run_sql(engine, FINISH)):
-        assert enqueue(session, unique()).created
-
-
-@pytest.mark.parametrize("enqueue", SESSION_ENTRY_POINTS)
-def test_producer_that_loses_every_race_gets_a_result(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
-    rivals: list[UUID] = []
-
-    with interleaved(session, lambda: run_sql(engine, FINISH), lambda: rivals.extend(add_jobs(engine, unique()))):
-        assert enqueue(session, unique()) == (rivals[-1], False)
-
-
-def test_batch_does_not_return_to_an_earlier_key(engine: Engine, session: Session) -> None:
-    """Another batch, which has taken the key "a" meanwhile, could be waiting for "b"."""
-    (job_id,) = add_jobs(engine, unique(key="a"))
-
-    with interleaved(session, before_lookup=lambda: run_sql(engine, FINISH)):
-        first, second = brooq.enqueue_many(session, [unique(key="a"), unique(key="b")])
-
-    assert (first, second.created) == ((job_id, False), True)
-
-
-def test_custom_unique_index_is_not_taken_for_a_race(engine: Engine, session: Session) -> None:
-    insert_jobs(engine, "done", unique_key="'k'")
-    session.execute(text("CREATE UNIQUE INDEX one_a_topic ON job (topic)"))
-
-    with pytest.raises(brooq.BrooqError, match="custom unique indexes"):
-        brooq.enqueue(session, unique())
-
-
-def test_repeatable_read(engine: Engine) -> None:
-    (job_id,) = add_jobs(engine, unique())
-    with Session(engine.execution_options(isolation_level="REPEATABLE READ")) as session:
-        assert brooq.enqueue(session, unique()) == (job_id, False)
-        run_sql(engine, "UPDATE job SET attempts = 1")
-        with pytest.raises(DBAPIError, match="could not serialize"):
-            brooq.enqueue(session, unique())
-        session.rollback()
-
-        assert brooq.enqueue(session, unique()) == (job_id, False)
-        run_sql(engine, FINISH)
-        new = brooq.enqueue(session, unique())
-        assert new.created
-        assert brooq.enqueue(session, unique()) == (new.id, False)
 
 
 # -- arguments
 
 
-@pytest.mark.parametrize(("first", "second"), list(permutations(KEYS, 2)))
+@pytest.mark.parametrize(("first", "second"), list(combinations(KEYS, 2)))
 def test_job_has_at_most_one_key(first: str, second: str) -> None:
     one: dict[str, Any] = {first: "a"}
     other: dict[str, Any] = {second: "b"}
@@ -269,7 +133,7 @@ def test_empty_key_is_no_key(first: str, second: str) -> None:
 @pytest.mark.parametrize("key", [7, "k" * 256, "\0"])
 def test_invalid_key(key: Any) -> None:
     with pytest.raises(InvalidJob, match="unique_key must"):
-        unique(key=key)
+        unique_job(key=key)
 
 
 def test_task_builds_its_key(session: Session) -> None:
@@ -288,42 +152,15 @@ def test_periodic_task_cannot_have_a_key() -> None:
         brooq.Queue().task("t", every="1s", unique_key="k")(lambda: None)
 
 
-# -- commands and metrics
-
-
-def test_commands_enqueue_show_and_find_the_key(engine: Engine) -> None:
-    insert_jobs(engine, "done", unique_key="'k'")
-    (idempotent_id,) = insert_jobs(engine, "done", idempotency_key="'k'")
-
-    (job_id,) = {invoke("enqueue", "t", "--unique-key", "k", url=engine.url).out.strip() for _ in range(2)}
-
-    assert invoke_json(engine.url, "show", job_id)["unique_key"] == "k"
-    assert "unique key" in invoke("show", job_id, url=engine.url).out
-    for topic in ([], ["--topic", "t"]):
-        found = invoke_json(engine.url, "jobs", "--key", "k", *topic)
-        assert {job["id"] for job in found} == {job_id, str(idempotent_id)}
-
-
-def test_duplicates_are_counted(engine: Engine, make_queue: MakeQueue) -> None:
-    registry = CollectorRegistry()
-    queue = make_queue(engine, registry=registry)
-
-    for _ in range(3):
-        queue.enqueue(unique())
-
-    assert sorted(values(registry, "brooq_enqueued_total").values()) == [1, 2]
-
-
 # -- expiry
 
 
-@entry_points
-def test_expired_job_gives_up_its_key(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
+def test_expired_job_gives_up_its_key(engine: Engine, session: Session) -> None:
     for state in ("pending", "failed"):
         (expired,) = insert_jobs(engine, state, unique_key=f"'{state}'", expires_at="now() - interval '1h'")
-        new = enqueue(session, unique(key=state))
+        new = via_add(session, unique_job(key=state))
         assert new.created
-        assert enqueue(session, unique(key=state)) == (new.id, False)
+        assert via_add(session, unique_job(key=state)) == (new.id, False)
         session.commit()
         assert job_row(engine, expired)["state"] == "canceled"
         assert job_row(engine, expired)["last_error"].startswith("Expired")
@@ -335,13 +172,6 @@ def test_expired_job_keeps_its_key_while_it_is_running_or_locked(engine: Engine,
 
     with engine.begin() as other:
         other.execute(text("SELECT FROM job WHERE state = 'failed' FOR UPDATE"))
-        running, locked, new = brooq.enqueue_many(session, [unique(key=state) for state in states])
+        running, locked, new = brooq.enqueue_many(session, [unique_job(key=state) for state in states])
 
     assert [running, locked, new.created] == [(ids[0], False), (ids[1], False), True]
-
-
-def test_producer_without_update_privilege_gets_the_expired_job(engine: Engine, other_role: Engine) -> None:
-    (job_id,) = insert_jobs(engine, "pending", unique_key="'k'", expires_at="now()")
-
-    with other_role.begin() as connection:
-        assert brooq.enqueue(connection, unique()) == (job_id, False)

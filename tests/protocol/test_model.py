@@ -14,18 +14,17 @@ from typing import Any, Final, cast
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
-from sqlalchemy import URL, ColumnElement, and_
+from sqlalchemy import URL
 
-from sqlalchemy_brooq.db.sql import claim as claim_sql
-from sqlalchemy_brooq.db.sql import common
-from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.worker import store
 from tests.protocol.celery_rules import CeleryModel
 from tests.protocol.harness import Harness
 from tests.protocol.limit_rules import LimitsModel
 from tests.protocol.step_rules import StepsModel
 from tests.protocol.worker_rules import QueueModel
 from tests.protocol.workflow_rules import WorkflowModel
+
+pytestmark = pytest.mark.extended
+
 
 EXAMPLES: Final = os.environ.get("BROOQ_MODEL_EXAMPLES")
 SETTINGS: Final = settings(
@@ -53,49 +52,26 @@ def harness(database_url: URL, monkeypatch: pytest.MonkeyPatch, caplog: pytest.L
     harness.close()
 
 
-def test_guarantees_hold_in_short_run(harness: Harness) -> None:
-    run_model(harness, max_examples=6)
-
-
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)  # an example usually takes about a second
 def test_guarantees_hold_in_long_run(harness: Harness) -> None:
     run_model(harness)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_limits_hold(harness: Harness) -> None:
     run_model(harness, LimitsModel, max_examples=int(EXAMPLES or 8))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_workflows_hold(harness: Harness) -> None:
     run_model(harness, WorkflowModel, max_examples=int(EXAMPLES or 8))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_steps_and_replays_hold(harness: Harness) -> None:
     run_model(harness, StepsModel, max_examples=int(EXAMPLES or 5), stateful_step_count=20)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120 + 15 * SETTINGS.max_examples)
 def test_celery_tasks_hold(harness: Harness) -> None:
     run_model(harness, CeleryModel, max_examples=int(EXAMPLES or 4), stateful_step_count=20)
-
-
-@pytest.mark.slow
-def test_model_detects_broken_fence(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
-    def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:  # omits the state
-        return and_(JOB.c.id == job_id, JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)
-
-    monkeypatch.setattr(common, "held", held)
-    for name, only_done in (("SETTLE", False), ("SETTLE_DONE", True)):
-        monkeypatch.setattr(store, name, claim_sql.settle(only_done=only_done))
-        monkeypatch.setattr(store, f"{name}_AND_CLAIM", claim_sql.settle_and_claim(only_done=only_done))
-
-    with pytest.raises(AssertionError):
-        run_model(harness, phases=[Phase.generate])

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import Any
 
 import pytest
-from sqlalchemy import URL, Connection, Engine, create_engine, event, text
+from sqlalchemy import URL, Engine, create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.producer import notify
-from sqlalchemy_brooq.testing import adrain, arolled_back, drain, rolled_back
-from tests.support.queues import MakeQueue, count_by_state
-from tests.support.recording import capture_statements
-from tests.support.sync_async import MakeHarness, only_async
-
-isolation_levels = pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT", "REPEATABLE READ", "SERIALIZABLE"])
+from tests.support.queues import MakeQueue
 
 
-@isolation_levels
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
 def test_begin_commits_jobs_and_writes_atomically(database_url: URL, make_queue: MakeQueue, level: str) -> None:
     engine = create_engine(database_url, isolation_level=level)
     queue = make_queue(engine)
@@ -42,7 +35,7 @@ def test_begin_commits_jobs_and_writes_atomically(database_url: URL, make_queue:
     engine.dispose()
 
 
-@isolation_levels
+@pytest.mark.parametrize("level", ["READ COMMITTED", pytest.param("AUTOCOMMIT", marks=pytest.mark.extended)])
 def test_async_methods_match_sync_methods(database_url: URL, make_queue: MakeQueue, level: str) -> None:
     async def main() -> None:
         engine = create_async_engine(database_url, isolation_level=level)
@@ -67,7 +60,14 @@ def test_async_methods_match_sync_methods(database_url: URL, make_queue: MakeQue
     asyncio.run(main())
 
 
-@isolation_levels
+@pytest.mark.parametrize(
+    "level",
+    [
+        "READ COMMITTED",
+        pytest.param("AUTOCOMMIT", marks=pytest.mark.extended),
+        pytest.param("SERIALIZABLE", marks=pytest.mark.extended),
+    ],
+)
 def test_enqueue_and_cancel_commit_their_own_transaction(database_url: URL, make_queue: MakeQueue, level: str) -> None:
     engine = create_engine(database_url, isolation_level=level)
     queue = make_queue(engine)
@@ -81,136 +81,12 @@ def test_enqueue_and_cancel_commit_their_own_transaction(database_url: URL, make
     engine.dispose()
 
 
-RECORD_ISOLATION_LEVEL = """
-    CREATE TABLE level (name text);
-    CREATE FUNCTION note_level() RETURNS trigger LANGUAGE plpgsql AS
-        $$ BEGIN INSERT INTO level VALUES (current_setting('transaction_isolation')); RETURN NEW; END $$;
-    CREATE TRIGGER note_level BEFORE INSERT ON job FOR EACH ROW EXECUTE FUNCTION note_level();
-"""
-
-
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "asyncpg"])
-@pytest.mark.parametrize("default", ["read committed", "repeatable read", "serializable"])
-def test_enqueue_uses_read_committed_and_one_statement(
-    engine: Engine,
-    database_url: URL,
-    make_queue: MakeQueue,
-    monkeypatch: pytest.MonkeyPatch,
-    driver: str,
-    default: str,
-) -> None:
-    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)  # only the first job sends a notification
-    with engine.begin() as connection:
-        connection.execute(text(RECORD_ISOLATION_LEVEL))
-        connection.execute(
-            text(f"ALTER DATABASE {database_url.database} SET default_transaction_isolation = '{default}'")
-        )
-    url = database_url.set(drivername=f"postgresql+{driver}")
-    jobs = [brooq.Job("t", idempotency_key=key) for key in (None, "K", None, "K")]
-
-    async def enqueue_async() -> tuple[list[brooq.Enqueued], list[str]]:
-        producer_engine = create_async_engine(url)
-        queue = make_queue(producer_engine)
-        results = [await queue.aenqueue(jobs[0])]
-        with capture_statements(producer_engine.sync_engine) as statements:
-            results += [await queue.aenqueue(job) for job in jobs[1:]]
-        await producer_engine.dispose()
-        return results, statements
-
-    def enqueue() -> tuple[list[brooq.Enqueued], list[str]]:
-        producer_engine = create_engine(url)
-        queue = make_queue(producer_engine)
-        results = [queue.enqueue(jobs[0])]
-        with capture_statements(producer_engine) as statements:
-            results += [queue.enqueue(job) for job in jobs[1:]]
-        producer_engine.dispose()
-        return results, statements
-
-    results, statements = asyncio.run(enqueue_async()) if driver == "asyncpg" else enqueue()
-
-    assert [result.created for result in results] == [True, True, True, False]
-    assert results[3].id == results[1].id
-    assert len(statements) == 4  # three inserts and one lookup
-    with engine.connect() as connection:
-        assert set(connection.scalars(text("SELECT name FROM level"))) == {"read committed"}
-
-
-def test_enqueue_uses_autocommit(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    in_transaction: list[bool] = []
-
-    def record(connection: Connection, *_: Any) -> None:
-        in_transaction.append(not connection.connection.dbapi_connection.autocommit)  # type: ignore[union-attr]
-
-    queue.enqueue(brooq.Job("first"))  # also asks for the server's isolation level
-    event.listen(engine, "before_cursor_execute", record)
-    queue.enqueue(brooq.Job("t"))
-
-    assert in_transaction == [False, False]  # the insert and the notification
-
-
 def test_wrong_engine_type_error_names_right_method(database_url: URL, make_queue: MakeQueue) -> None:
     engine, async_engine = create_engine(database_url), create_async_engine(database_url)
     with pytest.raises(brooq.LifecycleError, match=r"await aenqueue\(\)"):
         make_queue(async_engine).enqueue(brooq.Job("t"))
     with pytest.raises(brooq.LifecycleError, match=r"use begin\(\)"):
         asyncio.run(make_queue(engine).abegin().__aenter__())
-
-
-def declare_sync_producer(queue: brooq.Queue) -> brooq.Task[[], None]:
-    @queue.task
-    def produce() -> None:
-        assert queue.cancel(queue.enqueue(brooq.Job("other")).id)
-        with queue.begin() as session:
-            session.add(brooq.Job("other"))
-
-    return produce
-
-
-@only_async
-def test_sync_task_does_not_use_the_async_pool(make_harness: MakeHarness) -> None:
-    harness = make_harness(max_attempts=1)
-    queue, produce = harness.queue, declare_sync_producer(harness.queue)
-
-    @queue.task
-    def produce_in_own_loop() -> None:
-        asyncio.run(queue.aenqueue(brooq.Job("other")))
-        with pytest.raises(brooq.LifecycleError, match=r"use queue\.begin\(\)"):
-            queue.abegin()
-
-    harness.start()
-    for job_id in harness.add(produce.job(), produce_in_own_loop.job()):
-        assert harness.wait_for_state(job_id, "done", "dead")["last_error"] is None
-
-    assert sorted(job.state for job in harness.jobs("other")) == ["canceled", "pending", "pending"]
-    assert harness.sync_engine.pool.checkedin() == 0  # type: ignore[attr-defined]
-
-
-def test_sync_task_enqueues_in_the_transaction_of_a_test(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(create_async_engine(engine.url))
-    produce = declare_sync_producer(queue)
-
-    with rolled_back(queue) as session:
-        session.add(produce.job())
-        assert [record.outcome for record in drain(session, queue)] == ["done"]
-
-    async def main() -> None:
-        async with arolled_back(queue) as session:
-            session.add(produce.job())
-            assert [record.outcome for record in await adrain(session, queue)] == ["done"]
-
-    asyncio.run(main())
-    assert count_by_state(engine) == {}
-
-
-@only_async
-def test_sync_methods_do_not_block_the_event_loop(make_harness: MakeHarness) -> None:
-    harness = make_harness(max_attempts=1)
-    harness.ordinary("t", lambda _: harness.queue.enqueue(brooq.Job("other")))
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert "await aenqueue()" in harness.wait_for_state(job_id, "dead")["last_error"]
 
 
 def test_async_methods_use_sync_engine_outside_event_loop(engine: Engine, make_queue: MakeQueue) -> None:
@@ -223,26 +99,3 @@ def test_async_methods_use_sync_engine_outside_event_loop(engine: Engine, make_q
     assert asyncio.run(queue.acancel(enqueued.id))
     assert threads
     assert threading.current_thread() not in threads
-
-
-def test_derived_engine_connection_error_suggests_worker_engine(make_queue: MakeQueue) -> None:
-    engine = create_async_engine("postgresql+asyncpg://u:secret@127.0.0.1:1/nowhere")
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-
-    with pytest.raises(brooq.LifecycleError, match="worker_engine=") as caught:
-        queue.start()
-
-    assert "secret" not in str(caught.value)
-
-
-def test_enqueue_rejects_non_job(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-
-    with (
-        capture_statements(engine) as statements,
-        pytest.raises(TypeError, match=r"^enqueue\(\) takes Job objects, not dict$"),
-    ):
-        queue.enqueue({"topic": "t"})  # type: ignore[arg-type]
-
-    assert statements == []

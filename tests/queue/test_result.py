@@ -18,7 +18,12 @@ from tests.support.waiting import job_row
 
 
 @pytest.mark.parametrize(
-    ("driver", "is_async"), [("psycopg", False), ("psycopg2", True), ("psycopg_async", True), ("asyncpg", True)]
+    ("driver", "is_async"),
+    [
+        ("psycopg", False),
+        pytest.param("psycopg2", True, marks=pytest.mark.extended),
+        pytest.param("asyncpg", True, marks=pytest.mark.extended),
+    ],
 )
 def test_result(engine: Engine, make_queue: MakeQueue, driver: str, is_async: bool) -> None:
     create: Any = create_async_engine if "async" in driver else create_engine

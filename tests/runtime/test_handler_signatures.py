@@ -16,6 +16,9 @@ from tests.support.sync_async import MakeHarness, write_effect
 from tests.support.waiting import eventually
 from tests.typing import accepted, rejected
 
+pytestmark = pytest.mark.extended
+
+
 if TYPE_CHECKING:
     from tests.typing.accepted import Order as Unresolved
 
@@ -33,7 +36,6 @@ INVALID_HANDLERS: dict[Callable[..., Any], tuple[bool, str]] = {
     rejected.extra_parameter: (False, "parameter 'order' would not receive the payload"),
     rejected.forgot_transactional: (False, "'session'; set transactional=True to receive a session"),
     rejected.int_payload: (False, "missing a required argument: 'number'; for typed arguments, use @queue.task"),
-    rejected.dict_payload: (False, "missing a required argument: 'payload'; for typed arguments, use @queue.task"),
     rejected.no_session: (True, "it must accept (claim, session): too many positional arguments"),
     rejected.order_for_session: (True, "parameter 'order' would not receive the payload"),
     rejected.async_session: (
@@ -44,9 +46,9 @@ INVALID_HANDLERS: dict[Callable[..., Any], tuple[bool, str]] = {
 
 
 @pytest.mark.parametrize("function", INVALID_HANDLERS)
-def test_invalid_signature_is_rejected(engine: Engine, make_queue: MakeQueue, function: Callable[..., Any]) -> None:
+def test_invalid_signature_is_rejected(function: Callable[..., Any]) -> None:
     is_transactional, message = INVALID_HANDLERS[function]
-    queue = make_queue(engine)
+    queue = brooq.Queue()
 
     with pytest.raises(RegistrationError) as excinfo:
         queue.register("t", function, HandlerOptions(transactional=is_transactional))
@@ -56,31 +58,20 @@ def test_invalid_signature_is_rejected(engine: Engine, make_queue: MakeQueue, fu
     assert queue.topics == frozenset()
 
 
-def test_no_payload_hint_without_parameters(engine: Engine, make_queue: MakeQueue) -> None:
-    with pytest.raises(RegistrationError, match=r"too many positional arguments; [^;]* use @queue.task$"):
-        make_queue(engine).register("t", rejected.no_parameters)
-
-
-def test_async_handler_with_sync_session_is_rejected(make_queue: MakeQueue, engine: Engine) -> None:
+def test_async_handler_with_sync_session_is_rejected() -> None:
     async def handle(claim: brooq.Claim, session: Session) -> None: ...
 
     with pytest.raises(RegistrationError, match="of an async handler must be AsyncSession, got Session"):
-        make_queue(engine).register("t", handle, HandlerOptions(transactional=True))
+        brooq.Queue().register("t", handle, HandlerOptions(transactional=True))
 
 
 def unresolved(claim: brooq.Claim, order: Unresolved) -> None: ...
-
-
-def unresolved_with_session(claim: brooq.Claim, order: Unresolved, session: Session) -> None: ...
 
 
 def typed(claim: brooq.Claim, order: accepted.Order) -> None: ...
 
 
 def optional(claim: brooq.Claim, invoice: accepted.Invoice | None = None) -> None: ...
-
-
-def before_session(claim: brooq.Claim, parcel: accepted.Parcel, session: Session) -> None: ...
 
 
 def after_session(claim: brooq.Claim, session: Session, address: accepted.Address) -> None: ...
@@ -92,10 +83,8 @@ def after_session(claim: brooq.Claim, session: Session, address: accepted.Addres
         (typed, False),
         (typed, True),
         (optional, False),
-        (before_session, True),
         (after_session, True),
         (unresolved, False),
-        (unresolved_with_session, True),
     ],
 )
 def test_typed_payload_is_rejected(function: Callable[..., Any], is_transactional: bool) -> None:

@@ -27,8 +27,8 @@ def test_topic_is_registered_once_and_before_start(engine: Engine, make_queue: M
         queue.register("u", lambda claim: None)
 
 
-def test_decorator_requires_topic(engine: Engine) -> None:
-    queue: Any = brooq.Queue(engine)
+def test_decorator_requires_topic() -> None:
+    queue: Any = brooq.Queue()
 
     def send(claim: brooq.Claim) -> None: ...
 
@@ -41,17 +41,12 @@ def test_decorator_requires_topic(engine: Engine) -> None:
     )
 
 
-@pytest.mark.parametrize(
-    "function",
-    [None, "text", lambda: None, lambda claim, session: None],
-    ids=["None", "string", "no parameters", "two parameters"],
-)
-def test_handler_must_accept_claim(engine: Engine, make_queue: MakeQueue, function: object) -> None:
+def test_handler_must_accept_claim() -> None:
     with pytest.raises(brooq.RegistrationError, match="invalid handler for 't'"):
-        make_queue(engine).register("t", function)  # type: ignore[arg-type]
+        brooq.Queue().register("t", "text")  # type: ignore[arg-type]
 
 
-def test_generator_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
+def test_generator_is_rejected() -> None:
     def generator(claim: brooq.Claim) -> Iterator[None]:
         yield
 
@@ -60,7 +55,7 @@ def test_generator_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
 
     for function in (generator, coroutine):
         with pytest.raises(brooq.RegistrationError, match="would never run"):
-            make_queue(engine).register("t", function)
+            brooq.Queue().register("t", function)
 
 
 def test_transactional_handler_must_match_engine(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:

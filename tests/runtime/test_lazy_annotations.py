@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from sqlalchemy_brooq import Claim
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")]
 
 
 @pytest.mark.parametrize("kind", ["function", "partial", "wrapped", "method", "object"])

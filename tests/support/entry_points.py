@@ -93,9 +93,9 @@ def create_job_in_state(engine: Engine, state: str) -> UUID:
     return job_id
 
 
-@pytest.fixture(params=TRANSACTION_KINDS)
+@pytest.fixture
 def session_like(request: pytest.FixtureRequest, engine: Engine) -> Iterator[Any]:
-    """Run the test once for each kind of transaction."""
+    """An open transaction, of the kind that the test names with an indirect parameter."""
     with open_transaction(request.param, engine) as session_like:
         yield session_like
 

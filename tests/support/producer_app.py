@@ -11,7 +11,8 @@ from sqlalchemy import Column, Engine, ForeignKey, Table, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job
+from sqlalchemy_brooq import Enqueued, Job
+from sqlalchemy_brooq.producer.notify import JobChanges
 
 
 class Base(DeclarativeBase):
@@ -79,6 +80,19 @@ def keyed_job(key: str = "K", payload: Any = None) -> Job:
     return Job("t", payload, idempotency_key=key)
 
 
+def unique_job(payload: Any = 0, key: str = "k", **options: Any) -> Job:
+    return Job("t", payload, unique_key=key, **options)
+
+
+def debounced_job(version: int = 0, key: str = "k", **options: Any) -> Job:
+    return Job("reindex", version, debounce_key=key, **options)
+
+
+def enqueue_and_commit(engine: Engine, entry_point: Callable[[Any, Job], Enqueued]) -> Enqueued:
+    with Session(engine) as session, session.begin():
+        return entry_point(session, keyed_job())
+
+
 def commit_keyed_job(engine: Engine, key: str = "K") -> UUID:
     with Session(engine) as session, session.begin():
         return brooq.enqueue(session, keyed_job(key, "existing")).id
@@ -86,3 +100,8 @@ def commit_keyed_job(engine: Engine, key: str = "K") -> UUID:
 
 def listen_once(session: Session, name: str, listener: Callable[[], None]) -> None:
     event.listen(session, name, lambda *_: listener(), once=True)
+
+
+def counts(commits: list[JobChanges]) -> list[dict[tuple[str, bool], int]]:
+    """Return the number of jobs in each commit, by topic and by whether they were created."""
+    return [dict(changes.counts) for changes in commits]

@@ -8,26 +8,20 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from enum import Enum
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Any
 from unittest.mock import ANY
 from uuid import UUID
 
 import msgspec
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, SecretStr
+from pydantic import BaseModel, Field, SecretStr
 from sqlalchemy import Engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import assert_enqueued, run_job
-
-PRIVATE = "hunter2"
-
-
-class Color(Enum):
-    RED = "red"
+from tests.support.task_values import PRIVATE, Color, task_for
 
 
 @dataclass
@@ -42,10 +36,6 @@ class Customer(BaseModel):
     since: date
 
 
-class Login(BaseModel):
-    password: SecretStr
-
-
 class Point(msgspec.Struct):
     x: int
 
@@ -58,14 +48,6 @@ class User(Base):
     __tablename__ = "users"
 
     id: Mapped[int] = mapped_column(primary_key=True)
-
-
-def task_for(annotation: Any, queue: brooq.Queue, receive: Callable[[Any], None] = print) -> brooq.Task[..., None]:
-    def function(value: Any) -> None:
-        receive(value)
-
-    function.__annotations__ = {} if annotation is None else {"value": annotation}
-    return queue.task(f"t{len(queue.topics)}")(function)
 
 
 ROUND_TRIPS: list[tuple[Any, Any]] = [
@@ -94,7 +76,6 @@ ROUND_TRIPS: list[tuple[Any, Any]] = [
 ]
 
 
-@pytest.mark.slow
 def test_values_survive_round_trip(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     for annotation, value in ROUND_TRIPS:
@@ -108,15 +89,6 @@ def test_values_survive_round_trip(engine: Engine, session: Session) -> None:
         assert_enqueued(session, task, {"value": ANY})
 
 
-def test_validator_is_applied_once(engine: Engine, session: Session) -> None:
-    queue, received = brooq.Queue(engine), list[int]()
-    task = task_for(Annotated[int, AfterValidator(lambda euros: euros * 100)], queue, received.append)
-
-    run_job(session, queue, task.job(2))
-
-    assert received == [200]
-
-
 @pytest.mark.parametrize(
     ("annotation", "value", "message"),
     [
@@ -125,17 +97,14 @@ def test_validator_is_applied_once(engine: Engine, session: Session) -> None:
         (int, True, "valid integer"),
         (str, UUID(int=1), "valid string"),
         (UUID, PRIVATE, "UUID"),
-        (Literal["a"], PRIVATE, "'a'"),
         (dict[str, int], {PRIVATE: PRIVATE}, "valid integer"),
         (Attachment, Attachment(b"", PRIVATE), "value.sent_at"),  # type: ignore[arg-type]
         (Point, Point(PRIVATE), "value.x"),  # type: ignore[arg-type]
         (float, float("nan"), "not JSON"),
         (str, f"{PRIVATE}\0", "NUL"),
         (None, PRIVATE.encode(), "not JSON"),
-        (None, object(), "not JSON"),
         (dict[str, Any], {"tags": {PRIVATE}}, "not JSON"),
         (SecretStr, SecretStr(PRIVATE), "asterisks"),
-        (Login, Login(password=SecretStr(PRIVATE)), "asterisks"),
         (int, User(1), "primary key"),
         (None, {"users": [User(1)]}, "primary key"),
     ],
@@ -186,7 +155,9 @@ def test_all_kinds_of_parameters(engine: Engine, session: Session) -> None:
     assert job.result == ["wrapped", 1, 2, 30, 40, 5, 2030] == mixed(1, self=30, priority=40, claim=date(2030, 5, 17))
 
 
-@pytest.mark.parametrize(("on_invalid", "outcome"), [("retry", "failed"), ("dead", "dead")])
+@pytest.mark.parametrize(
+    ("on_invalid", "outcome"), [("retry", "failed"), pytest.param("dead", "dead", marks=pytest.mark.extended)]
+)
 def test_mismatch_in_worker_follows_on_invalid(engine: Engine, session: Session, on_invalid: Any, outcome: str) -> None:
     queue = brooq.Queue(engine)
 
@@ -202,3 +173,11 @@ def test_mismatch_in_worker_follows_on_invalid(engine: Engine, session: Session,
     ]:
         record = run_job(session, queue, brooq.Job("ship", payload))
         assert (record.outcome, record.error) == (outcome, f"PayloadMismatch: {error}")
+
+
+def test_stored_form_is_accepted() -> None:
+    for annotation, value in ROUND_TRIPS:
+        task = task_for(annotation, brooq.Queue())
+        payload = task.job(value).payload
+
+        assert task.job(**payload).payload == payload

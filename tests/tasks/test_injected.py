@@ -103,21 +103,6 @@ def test_wrapper_that_declares_its_parameters(engine: Engine, session: Session) 
     assert job.result == [True, 7, False]
 
 
-def test_periodic_task(engine: Engine, session: Session) -> None:
-    queue = brooq.Queue(engine)
-
-    @queue.task(injected="request", every="1h")
-    @supply("request")
-    def clean_up(request: Request) -> Any:
-        return request
-
-    testing.drain(session, queue)
-    testing.advance(session, "1h")
-    testing.drain(session, queue)
-
-    assert [(job.payload, job.result) for job in testing.enqueued(session)] == [({}, "REQUEST")]
-
-
 def test_job_cannot_supply_it(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
 

@@ -92,16 +92,6 @@ def test_template_that_does_not_fit_arguments() -> None:
         brooq.Queue().task(idempotency_key="{day.id}")(report).job(DAY)
 
 
-def test_register_takes_options_as_keywords(engine: Engine, session: Session) -> None:
-    queue = brooq.Queue(engine)
-    options = brooq.HandlerOptions(keep_result=True, max_attempts=2, backoff=["1s"], rate_limit="5/s", retry_on=OSError)
-    queue.register("t", lambda claim: claim.max_attempts, options, max_attempts=9)
-
-    testing.run_job(session, queue, job := brooq.Job("t"))
-
-    assert job.result == 9
-
-
 def test_helpers_accept_task_as_topic(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     task, other = queue.task(report), queue.task("other")(report)

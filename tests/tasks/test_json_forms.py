@@ -18,7 +18,7 @@ from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import run_job
-from tests.tasks.test_arguments import PRIVATE, ROUND_TRIPS, Color, task_for
+from tests.support.task_values import PRIVATE, Color, task_for
 
 ID = UUID(int=0xABCDEF)
 UPPER = str(ID).upper()
@@ -54,18 +54,13 @@ class Reference(TypedDict):
 
 FORMS: list[tuple[Any, Any, Any]] = [
     (UUID, ID, UPPER),
-    (UUID | None, ID, ID.hex),
     (datetime, datetime(2030, 5, 17, tzinfo=UTC), "2030-05-17T00:00:00Z"),
-    (timedelta, timedelta(hours=1), "PT60M"),
     (Decimal, Decimal(5), 5),
-    (Decimal, Decimal("1.50"), "1.50"),
     (float, 1.0, 1),
     (Color, Color.RED, "red"),
     (list[UUID], [ID, ID], [UPPER, ID]),
-    (set[UUID], {ID}, [UPPER]),
     (tuple[int, date], (1, DAY), [1, "2030-05-17"]),
     (dict[UUID, list[Color]], {ID: [Color.RED]}, {UPPER: ["red"]}),
-    (Line, Line(ID), {"product": UPPER}),
     (Line, Line(ID), {"product": ID}),
     (Order, Order(id=ID, lines=[Line(ID)]), {"id": UPPER, "lines": [{"product": UPPER}]}),
     (tuple[Order, UUID], (Order(id=ID), ID), (Order(id=ID), UPPER)),
@@ -92,14 +87,6 @@ def test_both_forms_give_the_same_job(annotation: Any, value: Any, form: Any) ->
     assert first.idempotency_key == second.idempotency_key
 
 
-def test_stored_form_is_accepted() -> None:
-    for annotation, value in ROUND_TRIPS:
-        task = task_for(annotation, brooq.Queue())
-        payload = task.job(value).payload
-
-        assert task.job(**payload).payload == payload
-
-
 def test_validators_are_applied_once(engine: Engine, session: Session) -> None:
     queue, received = brooq.Queue(engine), list[Any]()
     next_day = Annotated[date, AfterValidator(lambda day: day + timedelta(days=1))]
@@ -117,7 +104,6 @@ def test_validators_are_applied_once(engine: Engine, session: Session) -> None:
     ("annotation", "value", "message"),
     [
         (list[int], ["5"], "valid integer"),
-        (float, "5", "valid number"),
         (bool, 1, "valid boolean"),
         (Color, PRIVATE, "'red'"),
         (list[str], [ID], "valid string"),

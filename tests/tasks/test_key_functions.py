@@ -11,7 +11,6 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from sqlalchemy_brooq.models import KEY_COLUMNS
 
 
 def sync(account: int, /, region: str = "eu", weight: float = 1) -> None: ...
@@ -23,7 +22,7 @@ def task_with(function: Any = sync, queue: brooq.Queue | None = None, /, **optio
     return (queue or brooq.Queue()).task(key_concurrency=1, **options)(function)
 
 
-@pytest.mark.parametrize("name", KEY_COLUMNS)
+@pytest.mark.parametrize("name", ["idempotency_key", "concurrency_key"])
 def test_function_gets_arguments_and_defaults(name: str) -> None:
     task = task_with(**{name: lambda *, account, region, weight: f"{region}:{account}:{weight}" if account else None})
 

@@ -1,4 +1,4 @@
-"""Declaring ``on_failure``, the ways in which a job gets it, and running hooks with the test helpers."""
+"""The ways in which a job gets its ``on_failure`` hook, and running hooks with the test helpers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from functools import wraps
 from typing import Any
-from uuid import UUID
 
 import pytest
 from sqlalchemy import Engine, text
@@ -18,6 +17,8 @@ from sqlalchemy_brooq import Job, Schedule
 from sqlalchemy_brooq.testing import advance, assert_enqueued, crash_everywhere, drain, enqueued, rolled_back, run_job
 from tests.support.queues import MakeQueue
 from tests.support.testing_app import outcomes
+
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -35,40 +36,6 @@ def fail(n: int = 0) -> None:
     raise brooq.FailJob("no")
 
 
-def take_int(a: int) -> None: ...
-def take_float(a: float) -> None: ...
-def take_str(a: str) -> None: ...
-def take_uuid(a: UUID) -> None: ...
-def take_strs(**kwargs: str) -> None: ...
-
-
-@pytest.mark.parametrize(
-    ("function", "hook", "problem"),
-    [
-        (lambda a, b=1: None, lambda b=2, a=1, c=3: None, None),
-        (lambda a, **kwargs: None, lambda **kwargs: None, None),
-        (take_int, take_float, None),
-        (take_uuid, take_str, None),
-        (take_int, lambda a: None, None),
-        (lambda a, b=1: None, lambda a: None, "add the parameter 'b'"),
-        (lambda a, **kwargs: None, lambda a: None, r"add \*\*kwargs"),
-        (lambda a: None, lambda a, b: None, "the argument 'b', so give it a default"),
-        (lambda a=1: None, lambda a: None, "the argument 'a', so give it a default"),
-        (take_int, take_uuid, "annotate 'a' with int instead of UUID"),
-        (take_int, take_strs, "annotate 'a' with int instead of str"),
-    ],
-)
-def test_hook_must_accept_the_arguments(function: Any, hook: Any, problem: str | None) -> None:
-    queue, hook = brooq.Queue(), brooq.Queue().task("hook")(hook)
-    if problem is None:
-        queue.task("t", on_failure=hook)(function).using(on_failure=hook)
-        return
-    with pytest.raises(brooq.RegistrationError, match=f"'hook' does not accept the arguments of 't': .*{problem}"):
-        queue.task("t", on_failure=hook)(function)
-    with pytest.raises(brooq.InvalidJob, match=problem):
-        queue.task("t", on_failure="hook")(function).using(on_failure=hook)
-
-
 def test_injected_parameters_are_not_arguments(queue: brooq.Queue, session: Session) -> None:
     def with_client(function: Callable[..., Any]) -> Callable[..., Any]:
         return wraps(function)(lambda **kwargs: function(client="client", **kwargs))
@@ -81,21 +48,6 @@ def test_injected_parameters_are_not_arguments(queue: brooq.Queue, session: Sess
     assert assert_enqueued(session, hook).result == ["client", {"n": 1}]
     with pytest.raises(brooq.RegistrationError, match="'client' is injected"):
         queue.task("other", on_failure=hook)(lambda client: None)
-
-
-@pytest.mark.parametrize("value", ["", "Not a topic", 1, fail])
-def test_invalid_hook_is_rejected(value: Any) -> None:
-    attempts: list[Callable[[], object]] = [
-        lambda: Job("t", on_failure=value),
-        lambda: setattr(Job("t"), "on_failure", value),
-        lambda: Schedule("s", "t", every="1s", on_failure=value),
-        lambda: brooq.Queue().task(fail).using(on_failure=value),
-    ]
-    for attempt in attempts:
-        with pytest.raises(brooq.InvalidJob, match="invalid on_failure"):
-            attempt()
-    with pytest.raises(brooq.ConfigError, match="invalid on_failure"):
-        brooq.Queue().task(on_failure=value)(fail)
 
 
 def test_hook_is_stored_by_every_way_of_enqueuing(queue: brooq.Queue, session: Session) -> None:

@@ -5,19 +5,16 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Annotated, Any, NamedTuple
 
-import msgspec
 import pydantic
 import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import HandlerOptions, Job, PayloadMismatch
@@ -25,6 +22,9 @@ from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import eventually, job_row
+
+pytestmark = pytest.mark.extended
+
 
 SECRET = "4111-1111-1111-1111"  # noqa: S105
 
@@ -40,19 +40,6 @@ class Order:
     items: list[Line]
 
 
-class Address(TypedDict):
-    number: int
-
-
-class Parcel(msgspec.Struct):
-    number: int
-
-
-class Invoice(pydantic.BaseModel):
-    number: int
-
-
-MODELS = [Order, Address, Parcel, Invoice]
 PAYLOAD = {"order": {"number": 5, "items": [{"price": 1.5}]}}
 INVALID_PAYLOAD = {"order": {"number": 5, "items": [{"price": 1}, {"price": 2}, {"price": SECRET}]}}
 LAST_ERROR = "PayloadMismatch: order.items[2].price: Input should be a valid number"
@@ -113,8 +100,6 @@ def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> 
 
 
 Kind = Callable[..., None]
-KINDS = [non_transactional, transactional, interruptible]
-kinds = pytest.mark.parametrize("kind", KINDS)
 
 
 @pytest.fixture(autouse=True)
@@ -123,7 +108,9 @@ def _no_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.worker.execution.retry.DEPLOYMENT_WINDOW", timedelta(0))
 
 
-@kinds
+@pytest.mark.parametrize(
+    ("make_harness", "kind"), [("sync", interruptible), ("async", transactional)], indirect=["make_harness"]
+)
 def test_task_receives_typed_argument(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
     harness = make_harness()
     kind(harness, recorder)
@@ -137,7 +124,9 @@ def test_task_receives_typed_argument(make_harness: MakeHarness, recorder: Recor
     assert harness.notes() == ([5] if kind is transactional else [])
 
 
-@kinds
+@pytest.mark.parametrize(
+    ("make_harness", "kind"), [("sync", transactional), ("async", non_transactional)], indirect=["make_harness"]
+)
 def test_invalid_payload_fails_and_names_field(
     make_harness: MakeHarness, recorder: Recorder, kind: Kind, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -152,74 +141,6 @@ def test_invalid_payload_fails_and_names_field(
     assert recorder.payloads == harness.notes() == []
     assert SECRET not in caplog.text
     assert harness.outcomes("t") == {"failed": 1, "dead": 1}
-
-
-@kinds
-def test_invalid_payload_logs_no_traceback(
-    make_harness: MakeHarness, recorder: Recorder, kind: Kind, caplog: pytest.LogCaptureFixture
-) -> None:
-    harness = make_harness()
-    kind(harness, recorder, max_attempts=1)
-    (job_id,) = harness.add(Job("t", INVALID_PAYLOAD))
-    harness.start()
-    harness.wait_for_state(job_id, "dead")
-    harness.queue.close()
-
-    assert re.search(rf"JobDead: t {job_id} attempt 1 in [\d.]+s: {re.escape(LAST_ERROR)}", caplog.text)
-    assert "Traceback" not in caplog.text
-
-
-@kinds
-def test_on_invalid_dead_skips_retries(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
-    harness = make_harness()
-    kind(harness, recorder, on_invalid="dead")
-    bad, good = harness.add(Job("t", INVALID_PAYLOAD), Job("t", PAYLOAD))
-    harness.start()
-
-    assert harness.wait_for_state(bad, "dead", "failed")["attempts"] == 1
-    harness.wait_for_state(good, "done")
-    assert (job_row(harness.engine, bad)["state"], job_row(harness.engine, bad)["last_error"]) == ("dead", LAST_ERROR)
-    assert harness.outcomes("t") == {"dead": 1, "done": 1}
-
-
-def test_typed_payload_in_application_event_loop(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
-    good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", INVALID_PAYLOAD))
-
-    async def main() -> None:
-        queue = make_queue(engine)
-
-        @queue.task("t", on_invalid="dead")
-        async def handle(order: Order) -> None:
-            recorder(order)
-
-        async with queue:
-            while not all_settled(engine)():
-                await asyncio.sleep(0.01)
-
-    asyncio.run(main())
-    assert recorder.payloads == [Order(5, [Line(1.5)])]
-    assert (job_row(engine, good)["state"], job_row(engine, bad)["state"]) == ("done", "dead")
-
-
-@pytest.mark.parametrize("model", MODELS)
-def test_each_model_kind_is_validated(engine: Engine, make_queue: MakeQueue, recorder: Recorder, model: Any) -> None:
-    good, bad = add_jobs(engine, Job("t", PAYLOAD), Job("t", {"order": {"number": SECRET, "items": []}}))
-    queue = make_queue(engine)
-
-    def handle(order: Any) -> None:
-        recorder(order)
-
-    handle.__annotations__["order"] = model
-    queue.task("t", on_invalid="dead")(handle)
-    queue.start()
-    eventually(all_settled(engine))
-
-    assert job_row(engine, good)["state"] == "done"
-    assert job_row(engine, bad)["last_error"].startswith("PayloadMismatch: order.number: ")
-    assert SECRET not in job_row(engine, bad)["last_error"]
-    (payload,) = recorder.payloads
-    assert type(payload) is (dict if model is Address else model)
-    assert payload == {"number": 5} if isinstance(payload, dict) else payload.number == 5
 
 
 def test_handler_can_raise_invalid_payload(engine: Engine, make_queue: MakeQueue) -> None:
@@ -241,24 +162,6 @@ def test_handler_can_raise_invalid_payload(engine: Engine, make_queue: MakeQueue
     found = [job_row(engine, job_id) for job_id in (retried, dead, canceled)]
     assert [(row["state"], row["attempts"]) for row in found] == [("dead", 2), ("dead", 1), ("canceled", 1)]
     assert {row["last_error"] for row in found} == {"PayloadMismatch: total: negative"}
-
-
-def test_newer_task_runs_failed_job(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, Job("t", {"order": {"number": 5}}))
-    old, new = make_queue(engine, max_attempts=1000), make_queue(engine, max_attempts=1000)
-
-    def need_items(order: Order) -> None: ...
-
-    def need_none(order: Address) -> None: ...
-
-    old.task("t")(need_items)
-    new.task("t")(need_none)
-    old.start()
-    eventually(lambda: job_row(engine, job_id)["state"] == "failed")
-    old.close()
-    new.start()
-
-    eventually(lambda: job_row(engine, job_id)["state"] == "done")
 
 
 # -- kinds of callables

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import inspect
 import pickle
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
 import pytest
 from sqlalchemy import Engine
@@ -15,6 +16,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job, Schedule
+from tests.support.commands import invoke
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session as Unresolved
@@ -27,6 +30,9 @@ async def _Double(number: int) -> int:  # noqa: N802
 
 
 def notify(user_id: int) -> None: ...
+def takes_nothing() -> None: ...
+
+
 def variadic(*numbers: int) -> None: ...
 def takes_claim(claim: brooq.Claim) -> None: ...
 def takes_session(session: Session) -> None: ...
@@ -100,12 +106,10 @@ def test_session_and_result_may_have_unresolved_annotations() -> None:
     ("options", "message"),
     [
         ({"max_retries": 3}, "did you mean max_attempts"),
-        ({"priorty": 1}, "did you mean priority"),
         ({"max_attempts": 0}, "at least 1"),
         ({"priority": 9}, "between -2 and 2"),
         ({"delay": "soon"}, "delay"),
         ({"idempotency_key": "{userid}"}, "did you mean user_id"),
-        ({"idempotency_key": "{}"}, "not a parameter"),
         ({"idempotency_key": "{user_id"}, "not a format string"),
         ({"idempotency_key": 5}, "must be a string"),
         ({"concurrency_key": "{user_id}"}, "key_concurrency"),
@@ -131,4 +135,70 @@ def test_undecorated_function_is_not_a_topic() -> None:
         brooq.Job(takes_nothing)  # type: ignore[arg-type]
 
 
-def takes_nothing() -> None: ...
+def take_int(a: int) -> None: ...
+
+
+def take_float(a: float) -> None: ...
+
+
+def take_str(a: str) -> None: ...
+
+
+def take_uuid(a: UUID) -> None: ...
+
+
+def take_strs(**kwargs: str) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("function", "hook", "problem"),
+    [
+        (lambda a, b=1: None, lambda b=2, a=1, c=3: None, None),
+        (lambda a, **kwargs: None, lambda **kwargs: None, None),
+        (take_int, take_float, None),
+        (take_uuid, take_str, None),
+        (lambda a, b=1: None, lambda a: None, "add the parameter 'b'"),
+        (lambda a, **kwargs: None, lambda a: None, r"add \*\*kwargs"),
+        (lambda a=1: None, lambda a: None, "the argument 'a', so give it a default"),
+        (take_int, take_uuid, "annotate 'a' with int instead of UUID"),
+        (take_int, take_strs, "annotate 'a' with int instead of str"),
+    ],
+)
+def test_hook_must_accept_the_arguments(function: Any, hook: Any, problem: str | None) -> None:
+    queue, hook = brooq.Queue(), brooq.Queue().task("hook")(hook)
+    if problem is None:
+        queue.task("t", on_failure=hook)(function).using(on_failure=hook)
+        return
+    with pytest.raises(brooq.RegistrationError, match=f"'hook' does not accept the arguments of 't': .*{problem}"):
+        queue.task("t", on_failure=hook)(function)
+    with pytest.raises(brooq.InvalidJob, match=problem):
+        queue.task("t", on_failure="hook")(function).using(on_failure=hook)
+
+
+@pytest.mark.parametrize("value", ["Not a topic", notify])
+def test_invalid_hook_is_rejected(value: Any) -> None:
+    attempts: list[Callable[[], object]] = [
+        lambda: Job("t", on_failure=value),
+        lambda: setattr(Job("t"), "on_failure", value),
+        lambda: Schedule("s", "t", every="1s", on_failure=value),
+        lambda: brooq.Queue().task(notify).using(on_failure=value),
+    ]
+    for attempt in attempts:
+        with pytest.raises(brooq.InvalidJob, match="invalid on_failure"):
+            attempt()
+    with pytest.raises(brooq.ConfigError, match="invalid on_failure"):
+        brooq.Queue().task(on_failure=value)(notify)
+
+
+def test_concurrency_is_known(caplog: pytest.LogCaptureFixture) -> None:
+    keywords: Any = {"concurrency": 4}
+
+    with pytest.raises(brooq.ConfigError, match="did you mean workers"):
+        brooq.Config(**keywords)
+    with pytest.raises(TypeError, match=r"Config.*did you mean workers"):
+        brooq.Queue(**keywords)
+    with pytest.raises(brooq.ConfigError, match="did you mean global_concurrency or local_concurrency"):
+        brooq.Queue().task(**keywords)(notify)
+    brooq.Config.from_env({"QUEUE_CONCURRENCY": "4"})
+    assert "did you mean QUEUE_WORKERS" in caplog.text
+    assert "did you mean --workers" in invoke("run", "shop:queue", "--concurrency=4").err

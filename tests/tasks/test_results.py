@@ -17,8 +17,19 @@ from typing_extensions import TypedDict
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import drain, run_job
 from tests.support.queues import MakeQueue, add_jobs
+from tests.support.task_values import (
+    ID,
+    Address,
+    Canceled,
+    Line,
+    Login,
+    Open,
+    Placed,
+    Square,
+)
 from tests.support.waiting import WAIT_TIMEOUT, job_row
-from tests.tasks.test_values import ID, Address, Canceled, Line, Login, Open, Placed, Square
+
+pytestmark = pytest.mark.extended
 
 
 def result_of(engine: Engine, session: Session, annotation: Any, value: Any) -> tuple[Any, Any]:
@@ -93,8 +104,11 @@ def test_every_kind_of_function_uses_its_annotation(engine: Engine, session: Ses
     assert [job.result for job in jobs] == [[1]] * 3
 
 
-@pytest.mark.parametrize("transactional", [False, True])
-@pytest.mark.parametrize("size", [14_000_000, 100], ids=["too large", "rejected by the server"])
+@pytest.mark.parametrize(
+    ("size", "transactional"),
+    [(14_000_000, False), (100, False), (100, True)],
+    ids=["too large", "rejected by the server", "rejected in the transaction"],
+)
 def test_readers_of_a_dropped_result_get_an_error(
     engine: Engine, make_queue: MakeQueue, transactional: bool, size: int
 ) -> None:

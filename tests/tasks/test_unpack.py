@@ -62,7 +62,9 @@ def task_with(annotation: Any, queue: brooq.Queue, received: list[Any] | None = 
     return queue.task(**options)(wrapper)
 
 
-@pytest.mark.parametrize("annotation", ["Unpack[Mail]", "typing_extensions.Unpack[Extended[UUID]]"])
+@pytest.mark.parametrize(
+    "annotation", ["Unpack[Mail]", pytest.param("typing_extensions.Unpack[Extended[UUID]]", marks=pytest.mark.extended)]
+)
 def test_keys_are_checked_and_converted(engine: Engine, session: Session, annotation: str) -> None:
     queue, received = brooq.Queue(engine), list[Any]()
     task = task_with(annotation, queue, received, idempotency_key="{tenant}:{subject}")

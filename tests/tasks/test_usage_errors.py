@@ -18,6 +18,8 @@ import sqlalchemy_brooq as brooq
 from tests.support.commands import invoke
 from tests.support.testing_app import Order
 
+pytestmark = pytest.mark.extended
+
 
 @dataclass
 class Point:
@@ -37,9 +39,7 @@ def untyped(value=None, **others):  # type: ignore[no-untyped-def]
 
 
 @pytest.mark.parametrize(
-    "value",
-    [UUID(int=1), date(2030, 1, 1), Decimal(1), Color.RED, Point(1), b"", {1}, deque([1]), {1: 1}, {UUID(int=1): 1}],
-    ids=repr,
+    "value", [UUID(int=1), date(2030, 1, 1), Decimal(1), Color.RED, Point(1), b"", {1}, deque([1]), {1: 1}], ids=repr
 )
 def test_unannotated_argument_must_arrive_equal(value: Any) -> None:
     task = brooq.Queue().task(untyped)
@@ -59,7 +59,7 @@ def test_unannotated_json_and_explicit_any_are_accepted() -> None:
     assert anything.job(date(2030, 1, 1)).payload == {"value": "2030-01-01"}
 
 
-@pytest.mark.parametrize("name", ["delay", "apply_async", "defer"])
+@pytest.mark.parametrize("name", ["delay", "defer"])
 def test_method_of_another_queue(name: str) -> None:
     task = brooq.Queue().task(untyped)
 
@@ -67,20 +67,6 @@ def test_method_of_another_queue(name: str) -> None:
         with pytest.raises(AttributeError, match=r"session\.add\(task\.job\(\.\.\.\)\)"):
             getattr(factory, name)
     assert not hasattr(task, "other")
-
-
-def test_concurrency_is_known(caplog: pytest.LogCaptureFixture) -> None:
-    keywords: Any = {"concurrency": 4}
-
-    with pytest.raises(brooq.ConfigError, match="did you mean workers"):
-        brooq.Config(**keywords)
-    with pytest.raises(TypeError, match=r"Config.*did you mean workers"):
-        brooq.Queue(**keywords)
-    with pytest.raises(brooq.ConfigError, match="did you mean global_concurrency or local_concurrency"):
-        brooq.Queue().task(**keywords)(untyped)
-    brooq.Config.from_env({"QUEUE_CONCURRENCY": "4"})
-    assert "did you mean QUEUE_WORKERS" in caplog.text
-    assert "did you mean --workers" in invoke("run", "shop:queue", "--concurrency=4").err
 
 
 def test_task_instead_of_its_job(engine: Engine) -> None:

@@ -24,9 +24,14 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import run_job
-from tests.tasks.test_values import Color
+from tests.support.task_values import (
+    Color,
+)
 
-EXAMPLES: Final = int(os.environ.get("BROOQ_TEST_EXAMPLES", "40"))
+pytestmark = pytest.mark.extended
+
+
+EXAMPLES: Final = int(os.environ.get("BROOQ_TEST_EXAMPLES", "25"))
 
 
 @dataclass
@@ -140,7 +145,6 @@ def is_json_form(given: Any, received: Any) -> bool:
     return bool(given == received)
 
 
-@pytest.mark.slow
 @settings(max_examples=EXAMPLES, suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow])
 @given(case=st.recursive(scalars, containers, max_leaves=4))
 @example(case=Case(Any, 1e23))

@@ -1,41 +1,49 @@
-"""An argument, a result or the value of a step arrives equal, or changed as the tasks guide lists, or not at all."""
+"""An argument arrives equal, or changed as the tasks guide lists."""
 
 from __future__ import annotations
 
 import json
 import threading
-import traceback
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from datetime import UTC, date, datetime, time, timedelta
+from datetime import UTC, date, datetime
 from decimal import Decimal
-from enum import Enum
-from pathlib import Path
 from typing import Annotated, Any, Generic, Literal, TypeVar
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
-import msgspec
 import pydantic
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
+from pydantic import AliasChoices, BaseModel, Field
 from sqlalchemy import URL, Engine, NullPool, create_engine
 from sqlalchemy.orm import Session
-from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import run_job
-from tests.tasks.test_arguments import PRIVATE, task_for
+from tests.support.task_values import (
+    ID,
+    Address,
+    Canceled,
+    Color,
+    Excluded,
+    Line,
+    Named,
+    Open,
+    Placed,
+    Private,
+    ReadAlias,
+    Rounded,
+    Sparse,
+    Square,
+    WriteAlias,
+    task_for,
+)
+
+pytestmark = pytest.mark.extended
+
 
 T = TypeVar("T")
-ID = UUID(int=7)
 REPEATED_HOUR = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
-
-
-class Address(BaseModel):
-    city: str | None = None
-    street: str | None = None
 
 
 class Patch(BaseModel):
@@ -85,106 +93,8 @@ class Page(BaseModel, Generic[T]):
     items: list[T]
 
 
-class Placed(BaseModel):
-    order: int
-
-
-class Shipped(BaseModel):
-    order: int
-
-
-class Canceled(Placed):
-    reason: str = "late"
-
-
-class ReadAlias(BaseModel):
-    dry_run: bool = Field(False, validation_alias="dryRun")
-
-
-class PathAlias(BaseModel):
-    dry_run: bool = Field(False, validation_alias=AliasPath("options", 0))
-
-
 class ChoiceAlias(BaseModel):
     dry_run: bool = Field(False, validation_alias=AliasChoices("dryRun", "dry_run"))
-
-
-class WriteAlias(BaseModel):
-    dry_run: bool = Field(False, serialization_alias="dryRun")
-
-
-class Excluded(BaseModel):
-    token: str = Field("", exclude=True)
-
-
-class Private(BaseModel):
-    _token: str = ""
-
-    def with_token(self) -> Private:
-        self._token = PRIVATE
-        return self
-
-
-class Open(BaseModel, extra="allow"):
-    data: Any = None
-
-
-class Square(BaseModel, extra="forbid"):
-    side: int
-
-    @pydantic.computed_field  # type: ignore[prop-decorator]
-    @property
-    def area(self) -> int:
-        return self.side**2
-
-
-class Rounded(BaseModel):
-    price: Annotated[float, pydantic.PlainSerializer(lambda price: round(price, 1))]
-
-
-class Cents(BaseModel):
-    amount: Annotated[int, pydantic.AfterValidator(lambda euros: euros * 100)]
-
-
-class Login(BaseModel):
-    password: SecretStr
-
-
-class Sparse(msgspec.Struct, rename="camel", omit_defaults=True):
-    full_name: str | msgspec.UnsetType | None = msgspec.UNSET
-    retries: int = 3
-    data: Any = None
-
-
-@dataclass(eq=False)
-class Ticket:
-    title: str
-    id: UUID = field(init=False, default_factory=uuid4)
-
-
-@dataclass
-class Doubled:
-    amount: int
-
-    def __post_init__(self) -> None:
-        self.amount *= 2
-
-
-@dataclass(eq=False)
-class Line:
-    quantity: int
-    total: int = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.total = self.quantity * 5
-
-
-class Named(TypedDict):
-    name: str
-
-
-class Color(Enum):
-    RED = "red"
 
 
 class Deliveries:
@@ -314,66 +224,6 @@ def test_annotation_decides(deliver: Deliveries) -> None:
         assert deliver.to_task(annotation, value) == expected
     assert deliver.to_task(datetime, REPEATED_HOUR).isoformat() == "2030-10-27T02:30:00+01:00"
     assert deliver.to_task(Event, {"note": "a"}).note == "a"
-
-
-CHANGING_MODELS: dict[str, Any] = {
-    "validation alias": ReadAlias.model_validate({"dryRun": True}),
-    "alias path": PathAlias.model_validate({"options": [True]}),
-    "excluded field": Excluded(token=PRIVATE),
-    "private attribute": Private().with_token(),
-    "extra that is not JSON": Open.model_validate({PRIVATE: {1}}),
-    "bytes for Any": Open(data=PRIVATE.encode()),
-    "NaN for Any": Open(data=float("nan")),
-    "lossy serializer": Rounded(price=1.25),
-    "validator that is not idempotent": Cents(amount=1),
-    "secret": Login(password=SecretStr(PRIVATE)),
-    "generated field without init": Ticket(PRIVATE),
-    "post_init that is not idempotent": Doubled(1),
-}
-CHANGING: dict[str, tuple[Any, Any]] = {
-    **{name: (type(model), model) for name, model in CHANGING_MODELS.items()},
-    "nested": (dict[str, list[Excluded]], {PRIVATE: [Excluded(token=PRIVATE)]}),
-    "other member of a union": (Placed | Shipped, Shipped(order=1)),
-    "set for a union with a list": (list[int] | set[int], {1}),
-    "string for a union with a number": (Decimal | str, "1"),
-    "integer key": (Any, {1: PRIVATE}),
-    "integer key for a union": (dict[str | int, str], {1: PRIVATE}),
-    "colliding keys": (dict[int | str, str], {1: PRIVATE, "1": PRIVATE}),
-    "ordered keys": (OrderedDict[str, int], OrderedDict(aa=1, z=2)),
-    "unknown key of a TypedDict": (Named, {"name": "Ada", PRIVATE: PRIVATE}),
-    "set in a Struct": (Sparse, Sparse(data={1})),
-    "secret for Any": (Any, Login(password=SecretStr(PRIVATE))),
-    "path for Any": (Any, Path(PRIVATE)),
-    "time for Any": (Any, [time(1), timedelta(1)]),
-}
-
-
-@pytest.mark.parametrize(("annotation", "value"), CHANGING.values(), ids=CHANGING)
-def test_argument_that_would_change_is_rejected(annotation: Any, value: Any) -> None:
-    with pytest.raises(brooq.PayloadError) as caught:
-        task_for(annotation, brooq.Queue()).job(value)
-
-    assert PRIVATE not in "".join(traceback.format_exception(caught.value))
-
-
-def test_error_names_the_field() -> None:
-    with pytest.raises(brooq.PayloadError, match=r"argument 'value' would not arrive unchanged at \[0\]\.dry_run"):
-        task_for(list[ReadAlias], brooq.Queue()).job([CHANGING_MODELS["validation alias"]])
-
-
-CHANGING_PAYLOADS = CHANGING_MODELS | {
-    "serialization alias": WriteAlias(dry_run=True),
-    "colliding keys": {"a": {1: PRIVATE, "1": PRIVATE}},
-    "colliding converted keys": {ID: 1, str(ID): 2},
-}
-
-
-@pytest.mark.parametrize("payload", CHANGING_PAYLOADS.values(), ids=CHANGING_PAYLOADS)
-def test_payload_that_would_change_is_rejected(payload: Any) -> None:
-    with pytest.raises(brooq.PayloadError) as caught:
-        brooq.Job("t", payload)
-
-    assert PRIVATE not in "".join(traceback.format_exception(caught.value))
 
 
 def test_large_float_survives_any_serializer(database_url: URL) -> None:

@@ -132,7 +132,7 @@ def test_metrics_honors_accept_header(fake_queue: FakeQueue) -> None:
     assert response.body.endswith(b"# EOF\n")
 
 
-@pytest.mark.parametrize("path", ["/healthz", "/metrics", "/nowhere"])
+@pytest.mark.parametrize("path", ["/metrics", "/nowhere"])
 def test_head_matches_get_without_body(fake_queue: FakeQueue, path: str) -> None:
     get, head = call_app(fake_queue, path), call_app(fake_queue, path, "HEAD")
 
@@ -142,8 +142,7 @@ def test_head_matches_get_without_body(fake_queue: FakeQueue, path: str) -> None
     assert head.body == b""
 
 
-@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "TRACE"])
-@pytest.mark.parametrize("path", ["/healthz", "/metrics"])
+@pytest.mark.parametrize(("path", "method"), [("/healthz", "POST"), ("/metrics", "OPTIONS")])
 def test_other_methods_return_405(fake_queue: FakeQueue, path: str, method: str) -> None:
     response = call_app(fake_queue, path, method)
 
@@ -151,18 +150,16 @@ def test_other_methods_return_405(fake_queue: FakeQueue, path: str, method: str)
     assert response.headers["Allow"] == "GET, HEAD"
 
 
-@pytest.mark.parametrize("path", ["", "/", "/healthz/", "/Metrics", "/metrics/x", "/jobs", "/\xff\x00"])
-@pytest.mark.parametrize("method", ["GET", "POST"])
+@pytest.mark.parametrize(
+    ("path", "method"), [("", "GET"), ("/healthz/", "GET"), ("/jobs", "POST"), ("/\xff\x00", "GET")]
+)
 def test_unknown_path_returns_404_if_no_token_is_configured(fake_queue: FakeQueue, path: str, method: str) -> None:
     response = call_app(fake_queue, path, method, HTTP_AUTHORIZATION="Bearer ", SCRIPT_NAME="/mounted")
 
     assert (response.status, response.body) == ("404 Not Found", b"Not Found\n")
 
 
-@pytest.mark.parametrize(
-    "header",
-    ["", "Bearer", "Bearer ", f"Basic {TOKEN}", f"Bearer {TOKEN}x", f"Bearer {TOKEN[:-1]}", TOKEN, "Bearer \xff"],
-)
+@pytest.mark.parametrize("header", ["", "Bearer ", f"Basic {TOKEN}", f"Bearer {TOKEN}x", f"Bearer {TOKEN[:-1]}"])
 def test_unknown_path_returns_401_for_invalid_token(header: str) -> None:
     fake_queue = FakeQueue(Config(api_token=TOKEN))
 

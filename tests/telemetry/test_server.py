@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import socket
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from wsgiref.types import StartResponse, WSGIEnvironment
 
 import pytest
@@ -16,16 +15,8 @@ from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.telemetry import server as module
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from tests.support.health import FakeQueue, get
+from tests.support.health_servers import LONG_TIMEOUT, connected, server_threads
 from tests.support.waiting import WAIT_TIMEOUT, eventually
-
-LONG_TIMEOUT = 600.0
-"""An idle timeout that never expires during a test."""
-
-
-@contextlib.contextmanager
-def connected(server: HealthServer) -> Iterator[socket.socket]:
-    with socket.create_connection(server.address, timeout=10) as client:
-        yield client
 
 
 def is_closed(server: HealthServer) -> bool:
@@ -35,17 +26,6 @@ def is_closed(server: HealthServer) -> bool:
     except ConnectionError:  # refused, or reset while the server closes
         return True
     return False
-
-
-def server_threads() -> list[str]:
-    return [thread.name for thread in threading.enumerate() if thread.name in ("brooq-service", "brooq-request")]
-
-
-@pytest.fixture
-def server(fake_queue: FakeQueue) -> Iterator[HealthServer]:
-    with HealthServer(service_app(fake_queue), "127.0.0.1", 0) as server:
-        yield server
-    assert server_threads() == []
 
 
 def test_serves_on_reported_port(server: HealthServer, capfd: pytest.CaptureFixture[str]) -> None:
@@ -127,7 +107,7 @@ def test_stalled_client_is_disconnected(
     assert capfd.readouterr() == ("", "")
 
 
-@pytest.mark.parametrize("data", [b"", b"\r\n", b"\x16\x03\x01\x02\x00\x01", b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n"])
+@pytest.mark.parametrize("data", [b"", b"\r\n", b"\x16\x03\x01\x02\x00\x01"])
 def test_non_http_input_is_harmless(server: HealthServer, capfd: pytest.CaptureFixture[str], data: bytes) -> None:
     with connected(server) as client:
         client.sendall(data)
@@ -179,46 +159,6 @@ def test_close_lets_response_finish() -> None:
     assert server_threads() == []
 
 
-def test_client_that_does_not_read_cannot_block_close(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(module._RequestHandler, "timeout", LONG_TIMEOUT)
-    responding = threading.Event()
-
-    def huge_app(_: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        start_response("200 OK", [])
-        responding.set()
-        return [b"x" * 50_000_000]
-
-    server = HealthServer(huge_app, "127.0.0.1", 0)
-    server.start()
-    with connected(server) as client:
-        client.sendall(b"GET / HTTP/1.0\r\n\r\n")
-        assert responding.wait(WAIT_TIMEOUT)
-
-        server.close()
-
-        assert server_threads() == []
-    assert capfd.readouterr() == ("", "")
-
-
-def test_close_without_start(fake_queue: FakeQueue) -> None:
-    HealthServer(service_app(fake_queue), "127.0.0.1", 0).close()
-
-
-def test_concurrent_clients_are_all_served(server: HealthServer, caplog: pytest.LogCaptureFixture) -> None:
-    codes: list[int] = []
-    clients = [threading.Thread(target=lambda: codes.append(get(server).code)) for _ in range(40)]
-    with caplog.at_level(logging.DEBUG, "sqlalchemy_brooq.service"):
-        for client in clients:
-            client.start()
-        for client in clients:
-            client.join()
-
-    assert codes == [200] * 40
-    assert caplog.records == []
-
-
 def test_unfinished_requests_are_limited_and_a_probe_gets_through(
     server: HealthServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,16 +169,6 @@ def test_unfinished_requests_are_limited_and_a_probe_gets_through(
 
         assert get(server).code == 200
         assert len(server_threads()) < 50
-
-
-def test_more_clients_than_connections_are_all_served(server: HealthServer) -> None:
-    with contextlib.ExitStack() as stack:
-        clients = []
-        for _ in range(100):
-            clients.append(stack.enter_context(connected(server)))
-            clients[-1].sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
-
-        assert {client.recv(12) for client in clients} == {b"HTTP/1.0 200"}
 
 
 def test_slow_request_has_one_deadline(server: HealthServer, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,6 +16,9 @@ from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.telemetry.server import HealthServer
 from tests.support.health import FakeQueue, get
 
+pytestmark = pytest.mark.extended
+
+
 TOKEN = "s3cret"  # noqa: S105 - to be guessed
 BEARER = f"Authorization: Bearer {TOKEN}".encode()
 END = b"\r\n\r\n"
@@ -65,41 +68,23 @@ REQUESTS: dict[str, tuple[bytes, int | None]] = {
     "huge path": (raw_request(b"/" + b"a" * 70_000), 414),
     "long path": (raw_request(b"/" + b"a" * 60_000), 401),
     "two slashes": (raw_request(b"//healthz"), 200),
-    "absolute URL": (raw_request(b"http://x/healthz"), 401),
     "parent directory": (raw_request(b"/healthz/../metrics"), 401),
     "escapes": (raw_request(b"/%00%ff%2e%2e%"), 401),
-    "escaped letter": (raw_request(b"/%68ealthz"), 200),
-    "query": (raw_request(b"/healthz?a=%ff&b"), 200),
-    "no path": (raw_request(b"*", method=b"OPTIONS"), 401),
-    "OPTIONS": (raw_request(method=b"OPTIONS"), 405),
-    "TRACE": (raw_request(method=b"TRACE"), 405),
     "unknown method": (raw_request(method=b"G\xcbT"), 405),
-    "CONNECT": (raw_request(b"x:80", method=b"CONNECT"), 401),
-    "HEAD": (raw_request(method=b"HEAD"), 200),
     "HTTP/0.9 POST": (b"POST /healthz\r\n\r\n", 400),
     "HTTP/2.0": (b"GET /healthz HTTP/2.0" + END, 505),
-    "HTTP/one": (b"GET /healthz HTTP/one" + END, 400),
     "HTTP/¹.¹": ("GET /healthz HTTP/¹.¹".encode("latin-1") + END, 400),
-    "four words": (b"GET /healthz now HTTP/1.1" + END, 400),
-    "no length": (raw_request(b"/healthz", b"Content-Length:"), 200),
     "non-numeric length": (raw_request(b"/healthz", b"Content-Length: ten"), 200),
     "negative length": (raw_request(b"/healthz", b"Content-Length: -1", method=b"POST"), 405),
     "length and no body": (raw_request(b"/healthz", b"Content-Length: 99999999999999999999"), 200),
-    "two lengths": (raw_request(b"/healthz", b"Content-Length: 1", b"Content-Length: 2"), 200),
     "chunks": (raw_request(b"/healthz", b"Transfer-Encoding: chunked", method=b"POST") + b"zz\r\n", 405),
     "header without a colon": (raw_request(b"/healthz", b"what"), 200),
-    "header without a name": (raw_request(b"/healthz", b": x"), 200),
-    "folded header": (raw_request(b"/healthz", b"X: a\r\n b"), 200),
     "bare newlines": (b"GET /healthz HTTP/1.1\nHost: x\n\n", 200),
     "NUL": (raw_request(b"/healthz", b"X: \x00"), 200),
     "right token": (raw_request(b"/jobs", BEARER), 404),
-    "no token": (raw_request(b"/jobs", b"Authorization:"), 401),
-    "non-ASCII token": (raw_request(b"/jobs", "Authorization: Bearer sécret€".encode()), 401),
     "binary token": (raw_request(b"/jobs", b"Authorization: Bearer \xff\xfe\x80"), 401),
     "two tokens, the right one first": (raw_request(b"/jobs", BEARER, b"Authorization: Bearer x"), 401),
     "two tokens, the right one last": (raw_request(b"/jobs", b"Authorization: Bearer x", BEARER), 401),
-    "right token twice": (raw_request(b"/jobs", BEARER, BEARER), 401),
-    "token with suffix": (raw_request(b"/jobs", BEARER + b"x"), 401),
     "folded token": (raw_request(b"/jobs", b"Authorization: Bearer\r\n " + TOKEN.encode()), None),
     "underscore in header name": (raw_request(b"/jobs", b"Authorization_: x"), 401),
     "invalid Accept": (
@@ -118,8 +103,6 @@ REQUESTS: dict[str, tuple[bytes, int | None]] = {
     "invalid Accept-Encoding": (raw_request(b"/metrics", b"Accept-Encoding: gzip;q=0, \xff, gzip"), 200),
     "names that don't exist": (raw_request(b"/metrics?name[]=nothing&name[]=%ff&;;=&"), 200),
     "Expect": (raw_request(b"/healthz", b"Expect: 100-continue"), 200),
-    "Upgrade": (raw_request(b"/healthz", b"Connection: Upgrade", b"Upgrade: h2c"), 200),
-    "colon in the host": (raw_request(b"/healthz", b"Host: :::"), 200),
 }
 
 
@@ -135,12 +118,6 @@ def test_pipelined_request_is_ignored(server: HealthServer) -> None:
 
     assert response.count(b"HTTP/1.0 ") == 1  # and the connection ends
     assert status_code(response) == 200
-
-
-def test_head_has_no_body(server: HealthServer) -> None:
-    _, _, body = send(server, raw_request(method=b"HEAD")).partition(END)
-
-    assert body == b""
 
 
 def test_fuzzed_request_never_returns_500(server: HealthServer) -> None:

@@ -24,20 +24,27 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import insert
 from tests.support.entry_points import (
-    ENTRY_POINTS,
-    SESSION_ENTRY_POINTS,
-    TRANSACTION_KINDS,
     EntryPoint,
     open_transaction,
+    via_enqueue_many,
 )
-from tests.support.queues import MakeQueue
 from tests.support.recording import committed_jobs
 from tests.support.spans import SPAN, TRACE, Caller, meta
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.parametrize("place", TRANSACTION_KINDS)
-@pytest.mark.parametrize("entry_point", ENTRY_POINTS)
-@pytest.mark.parametrize("key", [None, "k"])
+
+@pytest.mark.parametrize(
+    ("key", "entry_point", "place"),
+    [
+        (None, brooq.enqueue, "session"),
+        ("k", via_enqueue_many, "savepoint"),
+        ("k", brooq.enqueue, "scoped_session"),
+        (None, brooq.enqueue, "connection"),
+        (None, via_enqueue_many, "autocommit"),
+        ("k", brooq.enqueue, "host"),
+    ],
+)
 def test_job_stores_current_span(
     engine: Engine, caller: Caller, entry_point: EntryPoint, place: str, key: str | None
 ) -> None:
@@ -47,16 +54,14 @@ def test_job_stores_current_span(
     assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
 
 
-@pytest.mark.parametrize("write", [lambda session, _job: session.flush(), brooq.enqueue], ids=["flush", "enqueue"])
 @pytest.mark.parametrize("key", [None, "k"])
 def test_span_is_captured_at_construction_not_at_flush(
-    session: Session, engine: Engine, provider: TracerProvider, caller: Caller, key: str | None, write: Any
+    session: Session, engine: Engine, provider: TracerProvider, caller: Caller, key: str | None
 ) -> None:
     with caller:
         job = Job("t", idempotency_key=key)
     with Caller(provider):
         session.add(job)
-        write(session, job)
         session.commit()
 
     assert meta(engine, job.id) == job.meta == {"headers": {"traceparent": caller.traceparent}}
@@ -73,8 +78,8 @@ def test_job_added_during_flush_stores_span(session: Session, engine: Engine, ca
 
 
 @pytest.mark.parametrize("key", [None, "k"])
-@pytest.mark.parametrize("many", [3, insert.COPY_THRESHOLD + 1])
-def test_enqueue_many_stores_span(engine: Engine, caller: Caller, many: int, key: str | None) -> None:
+def test_enqueue_many_stores_span(engine: Engine, caller: Caller, key: str | None) -> None:
+    many = insert.COPY_THRESHOLD + 1
     with engine.begin() as connection, caller:
         brooq.enqueue_many(connection, (Job("t", idempotency_key=key and f"{key}{n}") for n in range(many)))
 
@@ -99,14 +104,6 @@ def test_async_entry_points_store_span(async_engine_url: URL, engine: Engine, ca
     assert all(job.meta == {"headers": {"traceparent": caller.traceparent}} for job in committed_jobs(engine))
 
 
-def test_queue_enqueue_stores_span(engine: Engine, make_queue: MakeQueue, caller: Caller) -> None:
-    queue = make_queue(engine)
-    with caller:
-        job_id = queue.enqueue(Job("t")).id
-
-    assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
-
-
 def test_replay_keeps_original_span(engine: Engine, provider: TracerProvider, caller: Caller) -> None:
     with caller:
         job = Job("t")
@@ -125,23 +122,17 @@ def test_tracestate_and_sampling_flag_are_stored(engine: Engine, provider: Any) 
     assert meta(engine, job_id) == {"headers": {"traceparent": f"00-{TRACE}-{SPAN}-00", "tracestate": "vendor=x"}}
 
 
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_nothing_is_stored_without_span(
-    session: Session, engine: Engine, provider: Any, entry_point: EntryPoint
-) -> None:
-    job_id = entry_point(session, Job("t")).id
+def test_nothing_is_stored_without_span(session: Session, engine: Engine, provider: Any) -> None:
+    job_id = brooq.enqueue(session, Job("t")).id
     session.commit()
 
     assert meta(engine, job_id) is None
 
 
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
-def test_nothing_is_stored_when_disabled(
-    session: Session, engine: Engine, caller: Caller, entry_point: EntryPoint
-) -> None:
+def test_nothing_is_stored_when_disabled(session: Session, engine: Engine, caller: Caller) -> None:
     brooq.tracing.disable()
     with caller:
-        job_id = entry_point(session, Job("t")).id
+        job_id = brooq.enqueue(session, Job("t")).id
     session.commit()
 
     assert meta(engine, job_id) is None

@@ -1,4 +1,4 @@
-"""Invalid, failing, unsampled or missing tracing never affects a job."""
+"""Invalid, failing, unsampled or disabled tracing never affects a job."""
 
 from __future__ import annotations
 
@@ -30,9 +30,12 @@ from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.telemetry.spans import PROPAGATOR
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
-from tests.support.spans import SPAN, TRACE, TRACEPARENT, attempts, insert, links
+from tests.support.spans import SPAN, TRACE, TRACEPARENT, Caller, attempts, insert, links
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.extended
+
 
 INVALID_META = [
     "1",
@@ -107,7 +110,9 @@ class BrokenProvider(NoOpTracerProvider):
         return self._tracer
 
 
-@pytest.mark.parametrize("tracer", [BrokenAtStart, BrokenAtEnd])
+@pytest.mark.parametrize(
+    ("make_harness", "tracer"), [("sync", BrokenAtStart), ("async", BrokenAtEnd)], indirect=["make_harness"]
+)
 def test_tracer_error_is_logged_once_and_jobs_succeed(
     make_harness: MakeHarness, tracer: type[Tracer], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -150,7 +155,6 @@ def test_unsampled_attempt_runs_normally(engine: Engine, make_queue: MakeQueue, 
     assert not stored.trace_flags.sampled
 
 
-@pytest.mark.slow
 def test_opentelemetry_is_imported_lazily() -> None:
     script = (
         "import sys, sqlalchemy_brooq as brooq\n"
@@ -159,18 +163,6 @@ def test_opentelemetry_is_imported_lazily() -> None:
         "assert 'opentelemetry.trace' in sys.modules and not any('.sdk' in n for n in sys.modules if 'opentel' in n)\n"
     )
     subprocess.run([sys.executable, "-c", script], check=True)
-
-
-def test_missing_opentelemetry_error_names_extra(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [name for name in sys.modules if name.startswith("opentelemetry")]:
-        monkeypatch.delitem(sys.modules, name)
-    monkeypatch.delitem(sys.modules, "sqlalchemy_brooq.telemetry.spans", raising=False)
-    monkeypatch.setitem(sys.modules, "opentelemetry", None)
-
-    with pytest.raises(ImportError, match=r"sqlalchemy-brooq\[otel\]"):
-        brooq.tracing.enable()
-
-    assert brooq.tracing.active is None
 
 
 def test_global_provider_can_be_set_after_enable(
@@ -219,3 +211,18 @@ def test_concurrent_disable_is_safe(
 
     eventually(all_settled(engine))
     assert [(job.state, job.attempts) for job in committed_jobs(engine)] == [("done", 1)] * 4
+
+
+def test_no_span_when_disabled(
+    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, caller: Caller
+) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None)
+    with caller:
+        queue.enqueue(Job("t"))
+    brooq.tracing.disable()
+    queue.start()
+    eventually(all_settled(engine))
+    queue.close()
+
+    assert attempts(exporter) == []

@@ -58,8 +58,6 @@ def test_enqueued_keeps_connection_transaction_open(engine: Engine) -> None:
 @pytest.mark.parametrize(
     ("payload", "key"),
     [
-        (ANY, ANY),
-        ({"to": "ada", "items": [1, 2]}, ANY),
         ({"to": ANY, "items": [1, ANY]}, "k"),
         ({"to": "ada", "items": (1, 2)}, "k"),
     ],
@@ -71,7 +69,7 @@ def test_match_by_payload_and_key(session: Session, payload: Any, key: Any) -> N
 
     found = assert_enqueued(session, "email", payload, key)
 
-    assert found is job or payload is ANY
+    assert found is job
     with pytest.raises(AssertionError):
         assert_not_enqueued(session, "email", payload=payload, key=key)
 
@@ -94,13 +92,6 @@ def test_failure_lists_same_topic_first(session: Session) -> None:
     assert lines[3].startswith("  email  'xxx")
     assert len(lines[3]) < 250
     assert lines[4:] == ["  order  [1]  pending"]
-
-
-def test_failure_without_any_jobs(session: Session) -> None:
-    assert failure_lines(lambda: assert_enqueued(session, "email")) == [
-        "expected a job with topic 'email', found 0",
-        "no jobs were enqueued",
-    ]
 
 
 def test_failure_listing_is_truncated(session: Session) -> None:

@@ -63,8 +63,10 @@ def test_defaults_and_nesting() -> None:
         task()
 
 
-@pytest.mark.parametrize("given", [{}, {"attempt": 2}, {"attempt": 99}, {"max_attempts": 7, "requeues": 2}])
-@pytest.mark.parametrize("is_last", [False, True])
+@pytest.mark.parametrize(
+    ("given", "is_last"),
+    [({}, True), ({"attempt": 2}, True), ({"attempt": 99}, False), ({"max_attempts": 7, "requeues": 2}, True)],
+)
 def test_is_last_attempt_adjusts_the_numbers(given: dict[str, int], is_last: bool) -> None:
     with fake_claim(is_last_attempt=is_last, **given) as claim:
         assert (claim.is_last_attempt, {name: getattr(claim, name) for name in given}) == (is_last, given)

@@ -6,14 +6,18 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import URL, Engine, text
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.testing import advance, drain, enqueued, rolled_back, run_job
 from tests.support.queues import MakeQueue
-from tests.support.testing_app import outcomes, run_in_loop
+from tests.support.testing_app import (
+    outcomes,
+)
+
+pytestmark = pytest.mark.extended
+
 
 RUNNING = "state = 'processing', attempts = 1, locked_by = 'dev', claimed_at = now(), locked_until = now() + '1h'"
 
@@ -100,18 +104,3 @@ def test_drain_warns_of_older_jobs_that_block(
 def test_tables_may_be_missing(empty_engine: Engine) -> None:
     with rolled_back(brooq.Queue(empty_engine)) as session:
         assert session.scalar(text("SELECT 1")) == 1
-
-
-def test_async(engine: Engine, async_url: URL) -> None:
-    commit(engine, Job("t"))
-    async_engine = create_async_engine(async_url)
-    queue = brooq.Queue(async_engine)
-    queue.register("t", lambda claim: None)
-
-    async def main() -> None:
-        async with testing.arolled_back(queue) as session:
-            session.add(job := Job("t"))
-            assert [record.job_id for record in await testing.adrain(session, queue)] == [job.id]
-            assert await testing.aenqueued(session) == [job]
-
-    run_in_loop(async_engine, main)

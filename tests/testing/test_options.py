@@ -15,6 +15,9 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
 
+pytestmark = pytest.mark.extended
+
+
 CLIENT: ContextVar[Any] = ContextVar("client", default=None)
 REGION: ContextVar[str] = ContextVar("region", default="none")
 

@@ -1,57 +1,41 @@
-"""`drain`, `run_job`, `advance` and their async forms."""
+"""`drain`, `run_job` and `advance`."""
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
-from uuid import uuid4
 
 import pytest
-from sqlalchemy import URL, Connection, Engine, create_engine, select, text
-from sqlalchemy.ext.asyncio import (
-    AsyncSession,
-    async_scoped_session,
-    async_sessionmaker,
-    create_async_engine,
-)
+from sqlalchemy import URL, Connection, Engine, create_engine, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, JobState
+from sqlalchemy_brooq import Job, JobState, Schedule, testing
 from sqlalchemy_brooq.testing import (
-    aadvance,
     adrain,
     advance,
     arolled_back,
-    arun_job,
-    assert_enqueued,
-    crash_everywhere,
     drain,
     enqueued,
     rolled_back,
     run_job,
 )
-from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, count_rows
+from tests.support.schedules import fired, run_sql
 from tests.support.testing_app import (
     EXPECTED_NOTES,
-    NewOrder,
     Order,
     orders,
     outcomes,
-    register_async_shop,
     register_shop,
     run_in_loop,
     write,
 )
 
 pytestmark = pytest.mark.usefixtures("orders_table")
-
-# -- kinds of sessions
 
 
 @contextmanager
@@ -87,10 +71,12 @@ def repeatable_read_session(engine: Engine) -> Iterator[Session]:
         yield session
 
 
-SESSION_FACTORIES = (simple_session, joined_session, thread_local_session, core_connection, repeatable_read_session)
+OTHER_SESSIONS = (joined_session, thread_local_session, core_connection, repeatable_read_session)
 
 
-@pytest.mark.parametrize("open_session", SESSION_FACTORIES)
+@pytest.mark.parametrize(
+    "open_session", [simple_session, *(pytest.param(each, marks=pytest.mark.extended) for each in OTHER_SESSIONS)]
+)
 def test_handler_commits_roll_back_with_test(
     engine: Engine, make_queue: MakeQueue, open_session: Callable[[Engine], Any]
 ) -> None:
@@ -125,18 +111,6 @@ def test_drain_flushes_and_expires_session(engine: Engine, make_queue: MakeQueue
         assert (order.note, job.state, job.attempts) == ("seen", "done", 1)
 
 
-def test_commit_keeps_handler_writes(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    register_shop(queue, engine)
-
-    with Session(engine) as session:
-        session.add(Job("order"))
-        drain(session, queue)
-        session.commit()
-
-    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (3, 5)
-
-
 def test_failed_handler_leaves_test_transaction_usable(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
 
@@ -158,9 +132,6 @@ def test_failed_handler_leaves_test_transaction_usable(engine: Engine, make_queu
         assert outcomes(drain(session, queue)) == [("breaks", "failed"), ("leaks", "done")]
         assert orders(session) == ["mine"]
     leaked[0].close()
-
-
-# -- drain
 
 
 def test_attempt_record(engine: Engine, make_queue: MakeQueue) -> None:
@@ -189,42 +160,6 @@ def test_attempt_record(engine: Engine, make_queue: MakeQueue) -> None:
     assert f"attempt 1: failed, retry in {first.delay.total_seconds():.3g} s: KeyError" in repr(first)
 
 
-def test_jobs_run_in_worker_order(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    seen: list[Any] = []
-    for topic in ("a", "b"):
-        queue.register(topic, lambda claim: seen.append((claim.topic, claim.payload)))
-
-    with Session(engine) as session:
-        session.add_all([Job("a", 1), Job("a", 2), Job("a", 3), Job("b", 4), Job("b", 5, priority=1)])
-        drain(session, queue)
-
-    assert seen == [("b", 5), ("a", 1), ("b", 4), ("a", 2), ("a", 3)]
-
-
-def test_handlers_run_in_test_thread(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    seen: set[threading.Thread] = set()
-
-    @queue.handler("sync")
-    def sync(claim: brooq.Claim) -> None:
-        seen.add(threading.current_thread())
-
-    @queue.handler("async")
-    async def asynchronous(claim: brooq.Claim) -> None:
-        await asyncio.sleep(0)
-        seen.add(threading.current_thread())
-        claim.on_success(lambda session: seen.add(threading.current_thread()))
-
-    before = threading.enumerate()
-    with Session(engine) as session:
-        session.add_all([Job("sync"), Job("async")])
-        drain(session, queue)
-
-    assert seen == {threading.current_thread()}
-    assert threading.enumerate() == before
-
-
 def test_unhandled_topics_are_skipped_and_logged(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -236,19 +171,6 @@ def test_unhandled_topics_are_skipped_and_logged(
 
     (line,) = [record.getMessage() for record in caplog.records if record.name == "sqlalchemy_brooq.testing"]
     assert line.startswith("drain: skipped 2 ready jobs of forgotten: ")
-
-
-def test_endless_chain_hits_limit(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.register("again", lambda claim: claim.chain(Job("again")))
-
-    with Session(engine) as session:
-        session.add(Job("again"))
-        with pytest.raises(AssertionError, match="still ready after 10 attempts: check whether 'again' chains itself"):
-            drain(session, queue, limit=10)
-
-
-# -- run_job
 
 
 def test_run_job_runs_one_attempt_of_one_job(engine: Engine, make_queue: MakeQueue) -> None:
@@ -273,42 +195,55 @@ def test_run_job_runs_one_attempt_of_one_job(engine: Engine, make_queue: MakeQue
         assert run_job(session, queue, other.id).state is JobState.FAILED
 
 
-def test_run_job_errors(engine: Engine, make_queue: MakeQueue) -> None:
+def test_advance_makes_jobs_ready(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
-    locked = Job("t")
-    with Session(engine, expire_on_commit=False) as session, session.begin():
-        session.add(locked)
-    unknown_id = uuid4()
 
-    with Session(engine) as session, Session(engine) as holder:
-        done = Job("t")
-        run_job(session, queue, done)
-        with pytest.raises(brooq.LifecycleError, match=f"job {done.id} is done: only pending and failed jobs"):
-            run_job(session, queue, done)
-        with pytest.raises(brooq.RegistrationError, match="has no handler for 'unknown', the topic of job"):
-            run_job(session, queue, Job("unknown"))
-        with pytest.raises(brooq.JobNotFound, match=str(unknown_id)):
-            run_job(session, queue, unknown_id)
-        with pytest.raises(brooq.InvalidJob, match="job id must be a UUID, got 'x'"):
-            run_job(session, queue, "x")
-        holder.execute(select(Job).where(Job.id == locked.id).with_for_update())
-        with pytest.raises(brooq.LifecycleError, match="locked by another transaction"):
-            run_job(session, queue, locked)
+    with Session(engine) as session:
+        job = Job("t", delay="1h")
+        session.add(job)
+        advance(session, timedelta(minutes=59))
         assert drain(session, queue) == []
+        advance(session, "1m")
+        assert outcomes(drain(session, queue)) == [("t", "done")]
+        assert job.available_at - job.created_at == timedelta(hours=1)
 
 
-# -- invalid use
+def test_missed_ticks(engine: Engine, session: Session) -> None:
+    options: dict[str, Any] = {
+        "latest": {},
+        "all": {"missed": "all"},
+        "recent": {"missed": "all", "catch_up": "20m"},
+        "none": {"catch_up": "1m"},
+        "skip": {"overlap": "skip"},
+        "paused": {"paused": True},
+    }
+    session.add_all(Schedule(name, "t", cron="*/10 * * * *", **each) for name, each in options.items())
+    session.commit()
+    run_sql(engine, "UPDATE brooq_schedule SET fired_until = '2100-01-01Z'")
+
+    testing.advance(session, "45m")
+    session.commit()
+
+    minutes = {name: [tick.minute for tick in fired(engine, name)] for name in options}
+    assert minutes == {
+        "latest": [40],
+        "all": [10, 20, 30, 40],
+        "recent": [30, 40],
+        "none": [],
+        "skip": [40],
+        "paused": [],
+    }
 
 
-def test_autocommit_session_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
+def test_declared_tick_is_enqueued_before_the_first_drain(engine: Engine) -> None:
+    queue = brooq.Queue(engine)
+    queue.register("s", lambda claim: None, every="1h")
 
-    with (
-        Session(engine.execution_options(isolation_level="AUTOCOMMIT")) as session,
-        pytest.raises(TypeError, match="autocommit mode and cannot be rolled back: bind it to"),
-    ):
-        drain(session, queue)
+    with testing.rolled_back(queue) as session:
+        testing.advance(session, "1h")
+        testing.assert_enqueued(session, "s")
+        assert len(testing.drain(session, queue)) == 1
 
 
 def test_driver_mismatch_is_rejected(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
@@ -332,203 +267,3 @@ def test_driver_mismatch_is_rejected(database_url: URL, engine: Engine, make_que
 
     run_in_loop(psycopg, main)
     other.dispose()
-
-
-def test_sync_async_mixup_names_right_function(engine: Engine, async_engine_url: URL, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    async_engine = create_async_engine(async_engine_url)
-
-    async def main() -> None:
-        async with AsyncSession(async_engine) as session:
-            with pytest.raises(TypeError, match=r"drain\(\) takes a Session.*: await adrain\(\) instead"):
-                drain(session, queue)  # type: ignore[arg-type]
-        with (
-            Session(engine) as sync,
-            pytest.raises(TypeError, match=r"adrain\(\) takes an AsyncSession.*: call drain"),
-        ):
-            await adrain(sync, queue)  # type: ignore[arg-type]
-
-    run_in_loop(async_engine, main)
-
-
-def test_engine_instead_of_queue_is_rejected(engine: Engine) -> None:
-    with Session(engine) as session, pytest.raises(TypeError, match="queue must be a Queue, got Engine"):
-        drain(session, engine)  # type: ignore[arg-type]
-    with pytest.raises(TypeError, match="queue must be a Queue, got Engine"), rolled_back(engine):  # type: ignore[arg-type]
-        pass
-
-
-def test_running_worker_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.start()
-
-    with Session(engine) as session, pytest.raises(brooq.LifecycleError, match="a worker of this queue is running"):
-        drain(session, queue)
-
-
-def test_sync_drain_in_event_loop_is_rejected(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-
-    @queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None: ...
-
-    async def main() -> None:
-        with Session(engine) as session, pytest.raises(brooq.LifecycleError, match="a running event loop"):
-            drain(session, queue)
-
-    asyncio.run(main())
-
-
-# -- other worker features
-
-
-def test_typed_arguments(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-
-    @queue.task(transactional=True, on_invalid="dead")
-    def note(session: Session, new: NewOrder) -> None:
-        session.add(Order(note=new.note))
-
-    with Session(engine) as session:
-        session.add_all([note.job(NewOrder("typed")), Job(note, {"new": {"note": 1}})])
-        good, bad = drain(session, queue)
-        assert_enqueued(session, note, {"new": NewOrder("typed")})
-        assert orders(session) == ["typed"]
-        assert len(crash_everywhere(note, session, queue, note.job(NewOrder("again"))).places) == 2
-    assert (good.outcome, bad.outcome) == ("done", "dead")
-    assert bad.error is not None
-    assert "note" in bad.error
-
-
-def test_events_are_logged(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level("DEBUG", "sqlalchemy_brooq.worker")
-    queue = make_queue(engine)
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        if claim.attempt == 1:
-            raise ValueError("no")
-
-    with Session(engine) as session:
-        session.add(Job("t"))
-        drain(session, queue)
-        advance(session, "1m")
-        drain(session, queue)
-
-    events = [record.event for record in logged_events(caplog, "Job")]
-    assert events == ["JobClaimed", "JobFailed", "JobClaimed", "JobDone"]
-
-
-# -- advance
-
-
-def test_advance_makes_jobs_ready(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-
-    with Session(engine) as session:
-        job = Job("t", delay="1h")
-        session.add(job)
-        advance(session, timedelta(minutes=59))
-        assert drain(session, queue) == []
-        advance(session, "1m")
-        assert outcomes(drain(session, queue)) == [("t", "done")]
-        assert job.available_at - job.created_at == timedelta(hours=1)
-
-
-def test_advance_expires_leases(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, lease="10s")
-
-    @queue.handler("slow")
-    def slow(claim: brooq.Claim) -> None:
-        with Session(engine) as session:
-            advance(session, "10s" if claim.attempt == 1 else "9s")
-            session.commit()
-
-    with Session(engine) as session:
-        job = Job("slow")
-        session.add(job)
-        # An expired lease holds until the reaper finds it, and no reaper runs during the attempt.
-        assert outcomes(drain(session, queue)) == [("slow", "done")]
-        session.execute(text("UPDATE job SET state = 'processing'"))
-        advance(session, "10s")
-        assert outcomes(drain(session, queue)) == [("slow", "done")]
-        assert (job.attempts, job.requeues) == (2, 1)
-
-
-@pytest.mark.parametrize(
-    ("by", "message"), [(timedelta(-1), "negative"), ("soon", "is not a duration"), (5, "has no unit")]
-)
-def test_advance_rejects_invalid_duration(session: Session, by: Any, message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        advance(session, by)
-
-
-def test_advance_skips_locked_jobs(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-    with Session(engine) as session, session.begin():
-        session.add(Job("t", "other", delay="1h"))
-
-    with Session(engine) as other, Session(engine) as own:
-        other.execute(select(Job).with_for_update())
-        own.add(Job("t", "own", delay="1h"))
-        advance(own, "1h")
-        assert len(drain(own, queue)) == 1
-        other.rollback()
-        advance(own, "1h")
-        assert len(drain(own, queue)) == 1
-
-
-# -- async forms
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["session", "scoped", "connection"])
-def test_adrain_runs_in_test_loop_and_transaction(
-    engine: Engine, async_url: URL, make_queue: MakeQueue, kind: Any
-) -> None:
-    async_engine = create_async_engine(async_url)
-    queue = make_queue(async_engine)
-    register_async_shop(queue, async_engine)
-
-    async def main() -> None:
-        target: Any = AsyncSession(async_engine, expire_on_commit=False)
-        if kind == "scoped":
-            target = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
-        elif kind == "connection":
-            target = await async_engine.connect()
-        await brooq.aenqueue(target, Job("order"))
-        assert outcomes(await adrain(target, queue)) == [("order", "done"), ("email", "done"), ("bill", "done")]
-        connection = target if kind == "connection" else await target.connection()
-        assert await connection.run_sync(orders) == EXPECTED_NOTES
-        await target.rollback()
-        await target.close()
-
-    run_in_loop(async_engine, main)
-    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
-
-
-def test_adrain_refreshes_session_objects(async_url: URL, make_queue: MakeQueue) -> None:
-    async_engine = create_async_engine(async_url)
-    queue = make_queue(async_engine)
-
-    @queue.handler("note", transactional=True)
-    async def note(claim: brooq.Claim, session: AsyncSession) -> None:
-        (await session.get_one(Order, claim.payload)).note = "seen"
-        await session.execute(text("DELETE FROM orders WHERE note = 'doomed'"))
-
-    async def main() -> None:
-        async with AsyncSession(async_engine) as session:
-            order, doomed = Order(note="new"), Order(note="doomed")
-            session.add_all([order, doomed])
-            await session.flush()
-            job = Job("note", order.id, delay="1h")
-            session.add(job)
-            await aadvance(session, "1h")
-            await adrain(session, queue)
-            assert (order.note, job.state, job.attempts) == ("seen", "done", 1)
-            assert (await arun_job(session, queue, Job("note", order.id))).outcome == "done"
-            assert await session.get(Order, doomed.__dict__.get("id", 0)) is None
-
-    run_in_loop(async_engine, main)

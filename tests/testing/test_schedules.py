@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime, timedelta
-from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, select
@@ -13,34 +12,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, Schedule, testing
-from tests.support.schedules import fired, gaps, run_sql
+from tests.support.schedules import fired, gaps
 
-
-def test_missed_ticks(engine: Engine, session: Session) -> None:
-    options: dict[str, Any] = {
-        "latest": {},
-        "all": {"missed": "all"},
-        "recent": {"missed": "all", "catch_up": "20m"},
-        "none": {"catch_up": "1m"},
-        "skip": {"overlap": "skip"},
-        "paused": {"paused": True},
-    }
-    session.add_all(Schedule(name, "t", cron="*/10 * * * *", **each) for name, each in options.items())
-    session.commit()
-    run_sql(engine, "UPDATE brooq_schedule SET fired_until = '2100-01-01Z'")
-
-    testing.advance(session, "45m")
-    session.commit()
-
-    minutes = {name: [tick.minute for tick in fired(engine, name)] for name in options}
-    assert minutes == {
-        "latest": [40],
-        "all": [10, 20, 30, 40],
-        "recent": [30, 40],
-        "none": [],
-        "skip": [40],
-        "paused": [],
-    }
+pytestmark = pytest.mark.extended
 
 
 def test_default_catch_up_drops_no_skipped_tick(engine: Engine, session: Session) -> None:
@@ -51,16 +25,6 @@ def test_default_catch_up_drops_no_skipped_tick(engine: Engine, session: Session
     session.commit()
 
     assert [len(fired(engine, name)) for name in ("mon", "thu", "daily")] == [1, 1, 7]
-
-
-def test_declared_tick_is_enqueued_before_the_first_drain(engine: Engine) -> None:
-    queue = brooq.Queue(engine)
-    queue.register("s", lambda claim: None, every="1h")
-
-    with testing.rolled_back(queue) as session:
-        testing.advance(session, "1h")
-        testing.assert_enqueued(session, "s")
-        assert len(testing.drain(session, queue)) == 1
 
 
 def test_declared_tick_is_enqueued_before_the_first_adrain(database_url: URL) -> None:
@@ -84,10 +48,8 @@ def test_daily_job_runs_once_on_every_day_of_a_year(engine: Engine, session: Ses
     assert {tick.strftime("%H:%M") for tick in fired(engine)} == {"00:30", "01:00", "01:30"}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_daily_restarts_do_not_suppress_a_weekly_job(database_url: URL, driver: str) -> None:
-    engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+def test_daily_restarts_do_not_suppress_a_weekly_job(database_url: URL) -> None:
+    engine = create_engine(database_url.set(drivername="postgresql+psycopg2"), poolclass=NullPool)
     claims: list[brooq.Claim] = []
     with Session(engine) as session:
         for _ in range(14):
@@ -135,9 +97,8 @@ def test_ticks_use_the_defaults_of_their_task(
     assert job.expires_at == job.available_at + timedelta(minutes=55)
 
 
-@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
-def test_async_session(database_url: URL, driver: str) -> None:
-    engine = create_async_engine(database_url.set(drivername=f"postgresql+{driver}"), poolclass=NullPool)
+def test_async_session(async_engine_url: URL) -> None:
+    engine = create_async_engine(async_engine_url, poolclass=NullPool)
     queue, seen, start = brooq.Queue(engine), {}, datetime.now(UTC)
     queue.schedule(Schedule("declared", "digest", {"user": 1}, every="1d"))
 

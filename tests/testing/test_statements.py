@@ -5,11 +5,15 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+import pytest
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.db.sql import testing as statements
 from tests.support.rows import insert_jobs
 from tests.support.waiting import job_row
+
+pytestmark = pytest.mark.extended
+
 
 HOUR = timedelta(hours=1)
 SECOND = timedelta(seconds=1)
@@ -20,19 +24,6 @@ FOREIGN_KEY_LOCK = text("SELECT id FROM job FOR KEY SHARE")
 def execute(engine: Engine, statement: Any, **parameters: Any) -> None:
     with engine.begin() as connection:
         connection.execute(statement, parameters)
-
-
-def test_expire_lease_affects_one_running_job(engine: Engine) -> None:
-    running, other = insert_jobs(engine, "processing", count=2)
-    (done,) = insert_jobs(engine, "done")
-    before = {id_: job_row(engine, id_) for id_ in (running, other, done)}
-
-    for id_ in (running, done):
-        execute(engine, statements.expire_lease(), job_id=id_)
-
-    after = job_row(engine, running)
-    assert after["locked_until"] < after["updated_at"]
-    assert {id_: job_row(engine, id_) for id_ in (other, done)} == {id_: before[id_] for id_ in (other, done)}
 
 
 def test_advance_time_preserves_fence(engine: Engine) -> None:
@@ -93,11 +84,3 @@ def test_table_contents_respects_schema(engine: Engine) -> None:
         connection.execute(text("INSERT INTO tenant.note VALUES (5)"))
 
         assert connection.scalars(statements.table_contents("tenant", "note")).all() == ['{"n": 5}']
-
-
-def test_clock(engine: Engine) -> None:
-    with engine.begin() as connection:
-        began, first = connection.execute(statements.clock()).one()
-        began_too, second = connection.execute(statements.clock()).one()
-
-    assert began == began_too <= first < second

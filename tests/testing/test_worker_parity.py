@@ -19,11 +19,11 @@ from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, rolled_back, run_job
 from tests.support.faults import lose_lease
 from tests.support.handler_cases import HANDLER_CASES, UNREADABLE
-from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
+from tests.support.sync_async import MakeHarness, QueueHarness, only_async, only_sync, write_effect
 from tests.support.transaction_cases import CASES, TAKEN
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 LONG_BACKOFF: dict[str, Any] = {"backoff_base": "1h", "backoff_max": "2h", "max_attempts": 2}
 """Failed jobs are not retried during the test."""
@@ -249,6 +249,7 @@ async def _arun_with_fault(harness: QueueHarness, topics: list[str], fault: Call
         return await session.run_sync(rows), await session.run_sync(notes)
 
 
+@only_sync
 def test_simulated_timeout_matches_worker(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=20, attempt_timeout="2s", **LONG_BACKOFF)
     handlers = BlockingHandlers(harness)
@@ -262,6 +263,7 @@ def test_simulated_timeout_matches_worker(make_harness: MakeHarness) -> None:
         assert_same(inline, (rows(connection), notes(connection)))
 
 
+@only_async
 def test_simulated_shutdown_matches_worker(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=20, shutdown_grace=timedelta(0), **LONG_BACKOFF)
     handlers = BlockingHandlers(harness)
@@ -277,7 +279,9 @@ def test_simulated_shutdown_matches_worker(make_harness: MakeHarness) -> None:
         assert_same(inline, (rows(connection), notes(connection)))
 
 
-@pytest.mark.parametrize("is_transactional", [False, True])
+@pytest.mark.parametrize(
+    ("make_harness", "is_transactional"), [("sync", False), ("sync", True), ("async", True)], indirect=["make_harness"]
+)
 def test_simulated_lease_loss_matches_worker(make_harness: MakeHarness, *, is_transactional: bool) -> None:
     harness = make_harness(**LONG_BACKOFF)
     is_real = False

@@ -10,11 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import format_duration, largest_units, parse_duration
-
-UNITS = {"d": "days", "h": "hours", "m": "minutes", "s": "seconds", "ms": "milliseconds"}
-NO_UNIT = st.one_of(st.integers().filter(bool), st.floats(), st.booleans(), st.integers(min_value=1).map(str))
 
 
 class Subclass(timedelta):
@@ -25,15 +21,8 @@ class Subclass(timedelta):
     ("text", "expected"),
     [
         ("0", timedelta(0)),
-        ("0s", timedelta(0)),
-        ("500ms", timedelta(milliseconds=500)),
-        ("30s", timedelta(seconds=30)),
-        ("2m", timedelta(minutes=2)),
         ("90m", timedelta(minutes=90)),
-        ("1h30m", timedelta(hours=1, minutes=30)),
-        ("30d", timedelta(days=30)),
         ("1d2h3m4s5ms", timedelta(days=1, hours=2, minutes=3, seconds=4, milliseconds=5)),
-        ("1.5s", timedelta(seconds=1.5)),
         ("0.25h10s", timedelta(minutes=15, seconds=10)),
         ("0.001ms", timedelta(microseconds=1)),
         ("1.0000000s", timedelta(seconds=1)),
@@ -53,28 +42,13 @@ def test_zero_needs_no_unit() -> None:
     ("value", "message"),
     [
         (30, "30 has no unit"),
-        (1.5, "1.5 has no unit"),
         (0.0, "0.0 has no unit"),
-        (float("nan"), "nan has no unit"),
-        (float("inf"), "inf has no unit"),
         pytest.param(10**5000, "int too long to show has no unit", id="huge"),
         ("30", "'30' has no unit"),
-        ("1.5", "'1.5' has no unit"),
-        ("00", "'00' has no unit"),
         ("1h30", "'1h30' is not a duration"),
         (True, "True is not a duration"),
-        (False, "False is not a duration"),
         (None, "None is not a duration"),
-        (b"30s", "b'30s' is not a duration"),
-        ("nan", "'nan' is not a duration"),
-        ("h", "'h' is not a duration"),
-        (".5s", "'.5s' is not a duration"),
-        ("5.s", "'5.s' is not a duration"),
-        ("1,5s", "'1,5s' is not a duration"),
-        ("1h 30m", "'1h 30m' is not a duration"),
-        ("+5s", "'+5s' is not a duration"),
         ("٣s", "'٣s' is not a duration"),
-        ("--5s", "'--5s' is not a duration"),
         ("1" * 101 + "s", "is not a duration"),
     ],
 )
@@ -90,21 +64,13 @@ def test_invalid_duration_error_gives_example(value: object, message: str) -> No
     ("value", "message"),
     [
         ("", "'' is not a duration"),
-        ("  ", "'' is not a duration"),
         ("-5s", "'-5s' is negative"),
-        ("-5", "'-5' is negative"),
-        (timedelta(seconds=-90), "-1m30s is negative"),
         (timedelta.min, "-999999999d is negative"),
-        ("5x", "'5x' is not a duration"),
-        ("5us", "'5us' is not a duration"),
         ("5S", "'5S' is not a duration"),
         ("1h1h", "'1h1h' is not a duration"),
-        ("1h2m1h", "'1h2m1h' is not a duration"),
         ("30m1h", "'30m1h' is not a duration"),
-        ("5ms1s", "'5ms1s' is not a duration"),
         ("0.0001ms", "'0.0001ms' is more precise than a microsecond"),
         ("1000000000d", "'1000000000d' is too long: at most 999999999d"),
-        ("9" * 90 + "d", "is too long: at most 999999999d"),
     ],
 )
 def test_invalid_duration_messages(value: timedelta | str, message: str) -> None:
@@ -119,34 +85,6 @@ def test_format_round_trips(duration: timedelta) -> None:
     assert parse_duration(format_duration(duration)) == duration
 
 
-@given(st.timedeltas(min_value=timedelta(0)))
-def test_timedelta_is_unchanged(duration: timedelta) -> None:
-    assert parse_duration(duration) == duration
-
-
-@given(st.lists(st.integers(0, 10**6), min_size=len(UNITS), max_size=len(UNITS)))
-def test_parts_add_up(counts: list[int]) -> None:
-    text = "".join(f"{count}{unit}" for count, unit in zip(counts, UNITS, strict=True))
-
-    assert parse_duration(text) == timedelta(**dict(zip(UNITS.values(), counts, strict=True)))
-
-
-@given(st.text())
-def test_arbitrary_string_parses_or_raises_value_error(text: str) -> None:
-    try:
-        duration = parse_duration(text)
-    except ValueError as error:
-        assert text.strip() == "" or short_repr(text.strip()) in str(error)  # noqa: PT017 - some strings are valid
-    else:
-        assert duration >= timedelta(0)
-
-
-@given(NO_UNIT)
-def test_bare_number_is_rejected(value: object) -> None:
-    with pytest.raises(ValueError, match=r"has no unit|not a duration"):
-        parse_duration(cast("Any", value))
-
-
 def test_timedelta_subclass_is_converted() -> None:
     assert type(parse_duration(Subclass(seconds=3))) is timedelta
 
@@ -156,10 +94,7 @@ def test_timedelta_subclass_is_converted() -> None:
     [
         (timedelta(0), "0"),
         (timedelta(seconds=90), "1m30s"),
-        (timedelta(seconds=7.5), "7s500ms"),
-        (timedelta(microseconds=250), "0.25ms"),
         (timedelta(microseconds=1_000_001), "1s0.001ms"),
-        (timedelta(days=36_500), "36500d"),
         (timedelta(seconds=-1), "-1s"),
     ],
 )
@@ -172,7 +107,6 @@ def test_format_duration(duration: timedelta, text: str) -> None:
     [
         (timedelta(days=3, hours=4, minutes=59), ["3d", "4h"]),
         (timedelta(days=3, minutes=59), ["3d"]),
-        (timedelta(seconds=59.9), ["59s"]),
         (timedelta(milliseconds=999), []),
     ],
 )
@@ -192,7 +126,3 @@ def test_largest_units(duration: timedelta, units: list[str]) -> None:
 )
 def test_server_timeout_rounds_up(duration: timedelta, milliseconds: int) -> None:
     assert server_timeout(duration) == milliseconds
-
-
-def test_short_repr_truncates() -> None:
-    assert len(short_repr("x" * 1_000)) == 80

@@ -12,6 +12,9 @@ from sqlalchemy import URL
 
 from tests.support.commands import RunningWorker, brooq_worker, command_after, http_get, render_url
 
+pytestmark = pytest.mark.extended
+
+
 GEVENT: Final = "import gevent.monkey; gevent.monkey.patch_all()\n"
 EVENTLET: Final = "import warnings; warnings.simplefilter('ignore'); import eventlet; eventlet.monkey_patch()\n"
 IMPORTS: Final = "import sqlalchemy_brooq.testing, sqlalchemy_brooq.web\n"
@@ -89,12 +92,10 @@ def run_python(code: str, url: URL, directory: Path) -> list[str]:
     return result.out.splitlines()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "setup"),
     [
         pytest.param("gevent", IMPORTS + GEVENT, id="gevent-after-import"),
-        pytest.param("gevent", GEVENT, id="gevent-before-import", marks=pytest.mark.slow),
         pytest.param("eventlet", EVENTLET, id="eventlet", marks=pytest.mark.slow),
     ],
 )
@@ -104,19 +105,16 @@ def test_green_threads_support_all_but_worker(database_url: URL, tmp_path: Path,
     assert [library in error for error in errors] == [True, True]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [(), pytest.param(("--processes", "2"), marks=pytest.mark.slow)])
-def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path, options: tuple[str, ...]) -> None:
+def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(GEVENT + APPLICATION)
 
     url = render_url(database_url)
-    result = brooq_worker("run", "app:queue", *options, cwd=tmp_path, DATABASE_URL=url)
+    result = brooq_worker("run", "app:queue", "--processes", "2", cwd=tmp_path, DATABASE_URL=url)
 
     assert result.code == 2
     assert "Error: gevent" in result.err
 
 
-@pytest.mark.slow
 def test_run_command_rejects_patched_selectors(database_url: URL, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(GEVENT.replace("()", "(thread=False)") + APPLICATION)
 
@@ -125,14 +123,12 @@ def test_run_command_rejects_patched_selectors(database_url: URL, tmp_path: Path
     assert (result.code, "Error: gevent" in result.err) == (2, True)
 
 
-@pytest.mark.slow
 def test_worker_runs_if_gevent_leaves_threads_alone(database_url: URL, tmp_path: Path) -> None:
     patch = GEVENT.replace("()", "(thread=False, select=False)")  # as `import grequests` does
 
     run_python(patch + APPLICATION + RUN_WORKER, database_url, tmp_path)
 
 
-@pytest.mark.slow
 def test_worker_reports_gevent_patch_after_start(database_url: URL, tmp_path: Path) -> None:
     start = "import logging; logging.basicConfig(filename='worker.log'); queue.start()\n"
     wait = "while queue.health().healthy: time.sleep(0.05)\nos._exit(0)"
@@ -142,7 +138,6 @@ def test_worker_reports_gevent_patch_after_start(database_url: URL, tmp_path: Pa
     assert "gevent has monkey-patched" in (tmp_path / "worker.log").read_text()
 
 
-@pytest.mark.slow
 def test_windows_migrates_enqueues_and_runs_worker(empty_database_url: URL, tmp_path: Path) -> None:
     migrate = """
 import alembic, click
@@ -169,13 +164,11 @@ for command in ("cancel --topic t", "run app:queue --processes 2", "demo"):
     assert "Windows" in demo
 
 
-@pytest.mark.slow
 @needs_many_files
 def test_worker_runs_with_many_open_files(database_url: URL, tmp_path: Path) -> None:
     run_python(MANY_FILES + APPLICATION + RUN_WORKER, database_url, tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "after"),
     [

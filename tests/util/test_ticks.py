@@ -26,8 +26,16 @@ def test_cron(cron: str, zone: str, start: str, expected: list[str]) -> None:
     assert list(Ticks(cron, None, zone).between(at(start), at(expected[-1]))) == list(map(at, expected))
 
 
-@pytest.mark.parametrize("cron", ["30 2 * * *", "0,30 2,3 * * *", "*/20 * * * *", "15 */2 * * *"])
-@pytest.mark.parametrize("start", ["2026-03-28T22:00Z", "2026-10-24T22:00Z"])
+@pytest.mark.parametrize(
+    ("cron", "start"),
+    [
+        ("30 2 * * *", "2026-03-28T22:00Z"),
+        ("0,30 2,3 * * *", "2026-03-28T22:00Z"),
+        ("0,30 2,3 * * *", "2026-10-24T22:00Z"),
+        ("*/20 * * * *", "2026-10-24T22:00Z"),
+        ("15 */2 * * *", "2026-10-24T22:00Z"),
+    ],
+)
 def test_restart_at_any_time_finds_the_same_ticks(cron: str, start: str) -> None:
     ticks, end = Ticks(cron, None, "Europe/Berlin"), at(start) + timedelta(hours=6)
     continuous = list(ticks.between(at(start), end))

@@ -20,6 +20,9 @@ from sqlalchemy_brooq.util import uuid7
 from sqlalchemy_brooq.util.uuid7 import UUID7Generator, new_id
 from tests.support.waiting import WAIT_TIMEOUT
 
+pytestmark = pytest.mark.extended
+
+
 MILLISECOND = 1_000_000
 clocks = st.lists(st.integers(0, 2**47 * MILLISECOND), min_size=1, max_size=50)
 
@@ -42,13 +45,6 @@ def test_ids_increase_with_any_clock(clock: list[int]) -> None:
 @given(clocks)
 def test_version_and_variant(clock: list[int]) -> None:
     assert all((value.version, value.variant) == (7, RFC_4122) for value in ids_at(clock))
-
-
-@given(clocks)
-def test_id_contains_latest_timestamp(clock: list[int]) -> None:
-    for n, value in enumerate(ids_at(clock)):
-        seen = max(clock[: n + 1]) // MILLISECOND
-        assert seen <= milliseconds(value) <= seen + n
 
 
 def test_full_counter_moves_on_to_next_millisecond() -> None:

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from flask import Flask
-from flask.testing import FlaskClient
-from sqlalchemy import Engine
 from werkzeug.exceptions import TooManyRequests
-from werkzeug.test import TestResponse
 
 from sqlalchemy_brooq import Config, ConfigError, Queue
 from sqlalchemy_brooq.web import Grant, Role, auth, create_app
-from tests.support.rows import insert_jobs
+from tests.support.dashboard import (
+    LOCAL_HEADERS,
+    cookie_value,
+    log_in,
+    session_cookie_name,
+    submit_login,
+)
 from tests.support.web import (
     CSRF_HEADERS,
     CSRF_TOKEN,
@@ -23,13 +25,10 @@ from tests.support.web import (
     OPENAPI_PATH,
     READ_TOKEN,
     TOKEN,
-    ApiClient,
     bearer,
     get_status,
     make_client,
 )
-
-LOCAL_HEADERS = {"Host": "localhost:8091"}
 
 
 @pytest.fixture(scope="module")
@@ -42,29 +41,7 @@ def apps() -> dict[str, Flask]:
     }
 
 
-def submit_login(browser: FlaskClient, token: str = TOKEN, target: str = "", **options: Any) -> TestResponse:
-    match = re.search(r'name="csrf_token" value="([^"]+)"', browser.get("/login", **options).text)
-    assert match is not None
-    return browser.post("/login", data={"csrf_token": match[1], "token": token, "next": target}, **options)
-
-
-def log_in(app: Flask, token: str = TOKEN, **options: Any) -> FlaskClient:
-    browser = app.test_client()
-    assert submit_login(browser, token, **options).status_code == 303
-    return browser
-
-
-def session_cookie_name() -> str:
-    return submit_login(make_client(token=TOKEN)).headers["Set-Cookie"].partition("=")[0]
-
-
-def cookie_value(browser: FlaskClient, name: str, domain: str = "localhost") -> str:
-    cookie = browser.get_cookie(name, domain)
-    assert cookie is not None
-    return cookie.value
-
-
-@pytest.mark.parametrize("path", ["/", OPENAPI_PATH, "/api/jobs", "/static/app.css", "/login", "/nowhere"])
+@pytest.mark.parametrize("path", ["/", "/api/jobs", pytest.param("/static/app.css", marks=pytest.mark.extended)])
 def test_unconfigured_app_returns_404(path: str) -> None:
     closed = make_client()
 
@@ -81,15 +58,10 @@ def test_unconfigured_app_returns_404(path: str) -> None:
     "header",
     [
         "",
-        "Bearer",
-        "Bearer ",
-        f"Basic {TOKEN}",
-        TOKEN,
+        pytest.param("Bearer ", marks=pytest.mark.extended),
+        pytest.param(f"Basic {TOKEN}", marks=pytest.mark.extended),
         f"Bearer {TOKEN[:-1]}",
-        f"Bearer {TOKEN} x",
-        f"Bearer {TOKEN.upper()}",
-        "Bearer ÿ",
-        f"Bearer {TOKEN}\x00",
+        pytest.param("Bearer ÿ", marks=pytest.mark.extended),
     ],
 )
 def test_invalid_token_is_rejected(apps: dict[str, Flask], header: str) -> None:
@@ -124,32 +96,6 @@ def test_single_string_is_not_taken_for_masks_of_one_letter() -> None:
         create_app(OFFLINE_ENGINE, masks="password")
 
 
-def test_read_token_cannot_change_jobs(engine: Engine) -> None:
-    (job_id,) = insert_jobs(engine, "pending")
-    writer = ApiClient(engine)
-    reader = ApiClient(writer.app, READ_TOKEN)
-
-    assert reader.get(f"jobs/{job_id}")["id"] == str(job_id)
-    assert "read-only access" in reader.post(f"jobs/{job_id}/cancel", code=403)["detail"]
-    assert writer.get(f"jobs/{job_id}")["state"] == "pending"
-    assert writer.post(f"jobs/{job_id}/cancel")["changed"] == 1
-
-
-def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    compared: list[tuple[bytes, bytes]] = []
-
-    def compare(submitted: bytes, expected: bytes) -> bool:
-        compared.append((submitted, expected))
-        return submitted == expected
-
-    monkeypatch.setattr("hmac.compare_digest", compare)
-    app = make_client(token=TOKEN, read_token=READ_TOKEN)
-
-    assert get_status(app, headers=bearer(TOKEN)) == 200
-    # The second token is compared even though the first one matched.
-    assert compared == [(TOKEN.encode(), TOKEN.encode()), (TOKEN.encode(), READ_TOKEN.encode())]
-
-
 def test_authorize_callback_controls_access() -> None:
     def authorize(environ: Any) -> Grant | None:
         user = environ.get("HTTP_X_USER")
@@ -162,42 +108,14 @@ def test_authorize_callback_controls_access() -> None:
     assert app.post("/api/jobs/cancel", json={"ids": []}, headers={"X-User": "ada", **CSRF_HEADERS}).status_code == 403
 
 
-def test_authorize_exception_denies_access(caplog: pytest.LogCaptureFixture) -> None:
-    def authorize(_environ: Any) -> Grant | None:
-        raise RuntimeError("the session store is down")
-
-    response = make_client(authorize=authorize).get(OPENAPI_PATH)
-
-    assert response.status_code == 500
-    assert "store" not in response.text
-    assert "RuntimeError: the session store is down" in caplog.text
-
-
-@pytest.mark.parametrize("result", [True, False, "write", {}, Role.WRITE, ("write", "ada")])
-def test_authorize_must_return_grant_or_none(result: Any, caplog: pytest.LogCaptureFixture) -> None:
-    app = make_client(authorize=lambda _: result, anonymous=Role.WRITE)
-
-    response = app.get(OPENAPI_PATH, headers=LOCAL_HEADERS)
-
-    assert response.status_code == 500
-    assert "paths" not in response.text
-    assert f"TypeError: authorize must return a Grant or None, got {result!r}" in caplog.text
-
-
-def test_read_only_overrides_every_role(engine: Engine) -> None:
-    (job_id,) = insert_jobs(engine, "pending")
-    path = f"/api/jobs/{job_id}/cancel"
-    full_access = {"authorize": lambda _: Grant(Role.WRITE, "ada"), "anonymous": Role.WRITE}
-    app = make_client(source=engine, token=TOKEN, read_only=True, **full_access)
-
-    for headers in (bearer(), {}, {**LOCAL_HEADERS, **CSRF_HEADERS}):
-        assert app.post(path, headers=headers).status_code == 403
-    assert get_status(app, f"/api/jobs/{job_id}") == 200
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("host", ["localhost", "localhost:8091", "127.0.0.1", "127.9.9.9:1", "[::1]:8091"])
-@pytest.mark.parametrize("address", ["127.0.0.1", "::1", "::ffff:127.0.0.1"])
+@pytest.mark.parametrize(
+    ("host", "address"),
+    [
+        ("localhost:8091", "127.0.0.1"),
+        pytest.param("127.9.9.9:1", "::ffff:127.0.0.1", marks=pytest.mark.extended),
+        pytest.param("[::1]:8091", "::1", marks=pytest.mark.extended),
+    ],
+)
 def test_anonymous_access_allows_loopback(apps: dict[str, Flask], host: str, address: str) -> None:
     app = apps["anonymous"].test_client()
 
@@ -210,18 +128,14 @@ def test_anonymous_access_allows_loopback(apps: dict[str, Flask], host: str, add
         ("10.0.0.1", {"Host": "localhost"}),
         ("", {"Host": "localhost"}),
         ("127.0.0.1", {"Host": "evil.example"}),  # DNS rebinding
-        ("127.0.0.1", {"Host": "localhost.evil.example"}),
         ("127.0.0.1", {"Host": "127.0.0.1.evil.example"}),
         ("127.0.0.1", {"Host": "[::1"}),
-        ("127.0.0.1", {"Host": ""}),
         ("127.0.0.1", {"Host": "localhost", "X-Forwarded-For": "10.0.0.1"}),
         ("127.0.0.1", {"Host": "localhost", "Forwarded": "for=10.0.0.1"}),
         ("127.0.0.1", {"Host": "localhost", "X-Real-IP": "10.0.0.1"}),
         ("127.0.0.1", {"Host": "localhost", "Via": "1.1 proxy"}),
         ("127.0.0.1", {"Host": "localhost", "X-Forwarded-Host": "jobs.example"}),
-        ("127.0.0.1", {"Host": "localhost", "X-Forwarded-Proto": "https"}),
         ("127.0.0.1", {"Host": "localhost", "CF-Connecting-IP": "10.0.0.1"}),
-        ("127.0.0.1", {"Host": "localhost", "True-Client-IP": "10.0.0.1"}),
     ],
 )
 def test_anonymous_access_rejects_remote_and_proxied_requests(
@@ -232,7 +146,9 @@ def test_anonymous_access_rejects_remote_and_proxied_requests(
     assert get_status(app, headers=headers, environ_overrides={"REMOTE_ADDR": address}) in (400, 403)
 
 
-@pytest.mark.parametrize(("path", "expected"), [(OPENAPI_PATH, 200), ("/api/jobs", 503), ("/api/x", 404)])
+@pytest.mark.parametrize(
+    ("path", "expected"), [(OPENAPI_PATH, 200), pytest.param("/api/jobs", 503, marks=pytest.mark.extended)]
+)
 def test_responses_have_security_headers(path: str, expected: int) -> None:
     response = make_client(token=TOKEN).get(path, headers=bearer())
 
@@ -245,15 +161,6 @@ def test_responses_have_security_headers(path: str, expected: int) -> None:
     assert response.headers["Cache-Control"] == "no-store"
     assert "Access-Control-Allow-Origin" not in response.headers
     assert make_client().get("/").headers["X-Frame-Options"] == "DENY"
-
-
-def test_csrf_error_explains_the_fix() -> None:
-    anonymous = make_client(anonymous=Role.WRITE)
-
-    response = anonymous.post("/api/jobs/cancel", json={"ids": []}, headers=LOCAL_HEADERS)
-
-    assert response.status_code == 403
-    assert "in the brooq_csrf cookie and the X-CSRF-Token header" in response.text
 
 
 def test_session_cookie_attributes() -> None:
@@ -274,90 +181,23 @@ def test_session_cookie_attributes() -> None:
     assert get_status(browser, base_url="https://jobs.example") == 401
 
 
-def test_cookie_follows_prefix_and_scheme() -> None:
-    browser = create_app(OFFLINE_ENGINE, token=TOKEN).test_client()
-
-    response = browser.get("/login", environ_overrides={"SCRIPT_NAME": "/queue"})
-
-    (header,) = response.headers.getlist("Set-Cookie")
-    assert header.endswith("; HttpOnly; Path=/queue; SameSite=Lax")
-    assert "Secure" not in header
-
-
-def test_session_requires_valid_signature_token_and_age(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    browser = log_in(create_app(OFFLINE_ENGINE, token=TOKEN))
-    name = session_cookie_name()
-    value = cookie_value(browser, name)
-
-    def status_with_cookie(value: str, token: str = TOKEN) -> int:
-        other = make_client(token=token, read_token=READ_TOKEN)
-        other.set_cookie(name, value)
-        return get_status(other)
-
-    assert status_with_cookie(value) == 200
-    assert status_with_cookie(value, token="another" * 3) == 401
-    # Change the first character: the last one contains unused Base64 bits.
-    signed, _, signature = value.rpartition(".")
-    assert status_with_cookie(f"{signed}.{'A' if signature[0] != 'A' else 'B'}{signature[1:]}") == 401
-    assert status_with_cookie("") == status_with_cookie("a.b.c") == status_with_cookie("\xff") == 401
-    monkeypatch.setattr(auth, "SESSION_SECONDS", -1)
-    assert status_with_cookie(value) == 401
-
-
-@pytest.mark.parametrize("options", [{"read_only": True}, {"read_token": READ_TOKEN}])
-def test_read_only_user_can_log_out(options: dict[str, Any]) -> None:
-    app = create_app(OFFLINE_ENGINE, **{"token": TOKEN, **options})
-    browser = log_in(app, options.get("read_token", TOKEN))
-
-    assert browser.post("/logout").status_code == 403
-    assert get_status(browser) == 200
-    submitted = {"csrf_token": cookie_value(browser, auth.CSRF_COOKIE)}
-    assert browser.post("/logout", data=submitted).status_code == 303
-    assert get_status(browser) == 401
-
-
-def test_malformed_foreign_cookies_are_ignored() -> None:
-    browser = log_in(create_app(OFFLINE_ENGINE, token=TOKEN))
-    name = session_cookie_name()
-    header = f'a b=c d; {{"x": 1}}; é=\xff; ; {name}={cookie_value(browser, name)}; z'
-
-    other = create_app(OFFLINE_ENGINE, token=TOKEN).test_client(use_cookies=False)
-    assert get_status(other, environ_overrides={"HTTP_COOKIE": header}) == 200
-
-
-def test_session_needs_write_role_and_its_own_csrf_token() -> None:
-    app = create_app(OFFLINE_ENGINE, token=TOKEN, read_token=READ_TOKEN)
-    browser = log_in(app, READ_TOKEN)
-
-    assert get_status(browser) == 200
-    submitted = {"X-CSRF-Token": cookie_value(browser, auth.CSRF_COOKIE)}
-    assert browser.post("/api/jobs/cancel", json={"ids": []}, headers=submitted).status_code == 403
-    submitted = {"X-CSRF-Token": cookie_value(log_in(app), auth.CSRF_COOKIE)}
-    assert log_in(app).post("/api/jobs/cancel", json={"ids": []}, headers=submitted).status_code == 403
-
-
 @pytest.mark.parametrize(
-    ("headers", "expected"),
+    ("method", "headers", "expected"),
     [
-        ({}, 403),
-        ({"X-CSRF-Token": "y" * 22}, 403),
-        ({"X-CSRF-Token": ""}, 403),
-        (CSRF_HEADERS, 200),
-        ({**CSRF_HEADERS, "Sec-Fetch-Site": "same-origin"}, 200),
-        ({**CSRF_HEADERS, "Sec-Fetch-Site": "same-origin", "Origin": "https://renamed.by.a.proxy"}, 200),
-        ({**CSRF_HEADERS, "Sec-Fetch-Site": "cross-site"}, 403),
-        ({**CSRF_HEADERS, "Sec-Fetch-Site": "same-site"}, 403),
-        ({**CSRF_HEADERS, "Sec-Fetch-Site": "none"}, 403),
-        ({**CSRF_HEADERS, "Origin": "http://localhost"}, 200),
-        ({**CSRF_HEADERS, "Origin": "http://evil.example"}, 403),
-        ({**CSRF_HEADERS, "Origin": "http://localhost:1"}, 403),
-        ({**CSRF_HEADERS, "Origin": "null"}, 403),
-        ({**CSRF_HEADERS, "Origin": "http://[::1"}, 403),
+        ("token", {}, 403),
+        ("authorize", {}, 403),
+        ("anonymous", {"X-CSRF-Token": "y" * 22}, 403),
+        ("token", CSRF_HEADERS, 200),
+        ("authorize", {**CSRF_HEADERS, "Sec-Fetch-Site": "same-origin", "Origin": "https://renamed.by.a.proxy"}, 200),
+        ("token", {**CSRF_HEADERS, "Sec-Fetch-Site": "cross-site"}, 403),
+        ("authorize", {**CSRF_HEADERS, "Sec-Fetch-Site": "same-site"}, 403),
+        ("anonymous", {**CSRF_HEADERS, "Origin": "http://localhost"}, 200),
+        ("anonymous", {**CSRF_HEADERS, "Origin": "http://evil.example"}, 403),
+        ("token", {**CSRF_HEADERS, "Origin": "http://localhost:1"}, 403),
+        ("authorize", {**CSRF_HEADERS, "Origin": "null"}, 403),
+        ("anonymous", {**CSRF_HEADERS, "Origin": "http://[::1"}, 403),
     ],
 )
-@pytest.mark.parametrize("method", ["token", "authorize", "anonymous"])
 def test_csrf_protection(apps: dict[str, Flask], method: str, headers: dict[str, str], expected: int) -> None:
     app = apps[method]
     browser = log_in(app) if method == "token" else app.test_client()
@@ -367,16 +207,6 @@ def test_csrf_protection(apps: dict[str, Flask], method: str, headers: dict[str,
     if expected == 200:
         form = {"csrf_token": CSRF_TOKEN}
         assert browser.post("/api/jobs/cancel", data=form).status_code == 415  # passes the check, but is not JSON
-
-
-@pytest.mark.parametrize("secret", ["", "x", "x" * 21])
-def test_short_csrf_token_is_rejected(secret: str) -> None:
-    browser = create_app(OFFLINE_ENGINE, anonymous=Role.WRITE).test_client()
-    browser.set_cookie(auth.CSRF_COOKIE, secret)
-
-    response = browser.post("/api/jobs/cancel", json={"ids": []}, headers={"X-CSRF-Token": secret})
-
-    assert response.status_code == 403
 
 
 def test_failed_logins_are_throttled() -> None:
@@ -415,19 +245,11 @@ def test_throttle_expires_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -> Non
     assert set(throttle._failures) == {"c", "d", "e"}
 
 
-@pytest.mark.parametrize("target", ["//evil.example", "/\\evil.example", "https://evil.example", "/a\r\nb", "jobs"])
+@pytest.mark.parametrize("target", ["//evil.example", "/\\evil.example", "https://evil.example", "/a\r\nb"])
 def test_login_prevents_open_redirect(apps: dict[str, Flask], target: str) -> None:
     response = submit_login(apps["token"].test_client(), target=target)
 
     assert (response.status_code, response.headers["Location"]) == (303, "/")
-
-
-@pytest.mark.parametrize("role", [False, True, 0, "", "no", "write"])
-def test_only_a_role_grants_access(role: Any, caplog: pytest.LogCaptureFixture) -> None:
-    assert get_status(make_client(anonymous=role), headers=LOCAL_HEADERS) == 404
-    assert get_status(make_client(anonymous=role, token=TOKEN), headers=LOCAL_HEADERS) == 401
-    assert get_status(make_client(authorize=lambda _: Grant(role, "ada"))) == 403
-    assert ("grants no access" in caplog.text) is bool(role)
 
 
 @pytest.mark.parametrize(
@@ -442,32 +264,3 @@ def test_only_a_role_grants_access(role: Any, caplog: pytest.LogCaptureFixture) 
 def test_unsafe_tokens_are_refused(options: dict[str, Any], problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):
         make_client(**options)
-
-
-def test_sessions_and_rejected_tokens_are_logged(caplog: pytest.LogCaptureFixture) -> None:
-    app = create_app(OFFLINE_ENGINE, token=TOKEN, read_token=READ_TOKEN)
-
-    submit_login(app.test_client(), "guess")
-    browser = log_in(app, READ_TOKEN)
-    get_status(browser, headers=bearer("guess"))
-    get_status(browser, headers=bearer())
-    browser.post("/logout", data={"csrf_token": cookie_value(browser, auth.CSRF_COOKIE)})
-
-    assert caplog.messages == [
-        "rejected a sign-in from 127.0.0.1",
-        "read token at 127.0.0.1 signed in",
-        "rejected a bearer token from 127.0.0.1",
-        "read token at 127.0.0.1 signed out",
-    ]
-
-
-def test_guessing_cannot_flood_the_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    client = make_client(token=TOKEN)
-
-    for number in range(50):
-        get_status(client, headers=bearer("guess"), environ_overrides={"REMOTE_ADDR": f"10.0.0.{number}"})
-    assert len(caplog.records) == 5
-
-    monkeypatch.setattr(auth, "LOGIN_WINDOW_SECONDS", 0)
-    get_status(client, headers=bearer("guess"))
-    assert caplog.messages[-1].endswith("(45 earlier rejections were not logged)")

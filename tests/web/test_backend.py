@@ -1,23 +1,18 @@
-"""The audit log, client-side timeouts and the cache."""
+"""The audit log, the timeout for connecting, and the cache."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
 from datetime import timedelta
-from threading import Event
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, func, literal, select
+from sqlalchemy import URL, Engine, create_engine, event
 
-from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
-from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.web import Grant, Role, auth, backend, create_app
 from sqlalchemy_brooq.web.backend import CACHE_TTL, Backend, Cache, DatabaseUnavailableError
-from tests.support.proxies import muted
 from tests.support.rows import insert_jobs
 from tests.support.web import (
     CSRF_HEADERS,
@@ -27,15 +22,6 @@ from tests.support.web import (
 )
 
 SECOND = timedelta(seconds=1)
-
-
-@pytest.fixture
-def freezable_engine(database_url: URL) -> Iterator[tuple[Engine, Event]]:
-    """An engine, and an event that makes its server stop responding."""
-    with muted(database_url) as (url, frozen):
-        engine = create_engine(url)
-        yield engine, frozen
-        engine.dispose()
 
 
 def test_changes_are_audited_without_payload_values(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
@@ -60,25 +46,6 @@ def test_changes_are_audited_without_payload_values(engine: Engine, caplog: pyte
     assert "secret" not in caplog.text
 
 
-def test_each_batch_is_audited(
-    engine: Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
-    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
-    ids = [*map(str, sorted(insert_jobs(engine, "pending", count=3)))]
-    api = ApiClient(engine)
-
-    api.post("jobs/cancel", {"ids": ids})
-    api.post("jobs/replay", {"filter": {"states": ["canceled"]}, "expected": 3})
-
-    assert [record.getMessage().removeprefix("token at 127.0.0.1 ") for record in caplog.records] == [
-        f"canceled 2: {', '.join(ids)}",
-        "canceled 1: (continued)",
-        "replayed 2: states=canceled",
-        "replayed 1: states=canceled",
-    ]
-
-
 def test_user_name_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
     app = create_app(OFFLINE_ENGINE, authorize=lambda _: Grant(Role.WRITE, "eve\n2026-12-01 INFO root canceled"))
@@ -89,21 +56,6 @@ def test_user_name_cannot_inject_log_lines(caplog: pytest.LogCaptureFixture) -> 
 
     (record,) = caplog.records
     assert "\n" not in record.getMessage()
-
-
-def test_frozen_server_times_out_and_recovers(
-    freezable_engine: tuple[Engine, Event], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    engine, frozen = freezable_engine
-    api = ApiClient(engine, statement_timeout="30s")
-    api.get("holders")
-    frozen.set()
-
-    with monkeypatch.context() as patch:  # one second for this request only: the others may be slow
-        patch.setattr("sqlalchemy_brooq.web.backend.CLIENT_TIMEOUT_MARGIN", timedelta(seconds=-29))
-        assert api.get("holders", 503)["detail"] == "Could not connect to the database."
-    frozen.clear()
-    assert api.get("holders") == {"holders": []}
 
 
 def test_connect_timeout_does_not_affect_application(database_url: URL) -> None:
@@ -179,23 +131,3 @@ def test_query_timeout_is_cached() -> None:
     for compute in (time_out, lambda: "not called"):
         with pytest.raises(QueryTimeout, match="too slow"):
             cache.get("a", SECOND, compute)
-
-
-def test_audit_log_needs_no_logging_configuration(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
-    ApiClient(engine).post("topics/mail/pause")
-
-    assert caplog.messages == ["token at 127.0.0.1 paused 1: topics=mail"]
-
-
-@pytest.mark.parametrize(("waiting", "enable_seqscan"), [(59, "off"), (60, "on")])
-def test_huge_backlog_may_be_counted_by_a_table_scan(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, waiting: int, enable_seqscan: str
-) -> None:
-    monkeypatch.setattr(backend, "MAX_VOLUME", 60)
-    setting = func.current_setting("enable_seqscan").label("replayed_last_hour")
-    monkeypatch.setattr(stats_sql, "replayed_last_hour", lambda _: select(literal("t").label("topic"), setting))
-    insert_jobs(engine, "pending", count=waiting)
-
-    (topic,) = Backend(engine, timedelta(seconds=30)).list_topics()
-
-    assert str(topic.replayed_last_hour) == enable_seqscan

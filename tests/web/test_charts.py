@@ -1,15 +1,19 @@
-"""Chart scales, bars and labels."""
+"""Chart scales and bars."""
 
 from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.admin.stats import Series, Throughput
 from sqlalchemy_brooq.web import charts
+
+pytestmark = pytest.mark.extended
+
 
 NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
 
@@ -40,12 +44,3 @@ def test_every_dead_job_has_a_visible_bar(counts: list[tuple[int, int, int]]) ->
     assert len(heights) == sum(map(bool, dead))
     assert all(3 <= height <= charts.HEIGHT for height in heights)
     assert f"{sum(dead):,} dead" in chart.summary
-
-
-def test_summary_and_labels() -> None:
-    chart = make_chart(Series([1, 30, 0, 2], [0, 0, 1, 0], [0, 0, 0, 0]))
-
-    assert chart.summary == "Last hour: 33 done, 1 dead, 0 canceled; peak of 30 per 15m at 12:15 UTC"
-    assert chart.ticks == ["12:00", "12:15", "12:30", "12:45", "now"]
-    assert chart.main_plot.maximum == 40
-    assert [bucket.label for bucket in chart.buckets[:2]] == ["12:00 to 12:15", "12:15 to 12:30"]

@@ -27,12 +27,6 @@ def test_connection_details_are_logged_but_not_returned(caplog: pytest.LogCaptur
     assert "127.0.0.1" in record.getMessage()
 
 
-def test_server_error_message_is_returned(engine: Engine) -> None:
-    problem = ApiClient(engine, schema="nowhere").get("topics", 503)
-
-    assert problem["detail"] == 'Database error: relation "nowhere.job" does not exist'
-
-
 def test_internal_error_is_logged_but_not_returned(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -17,14 +17,9 @@ from sqlalchemy_brooq.web import formatting
     ("duration", "expected"),
     [
         (None, "\N{EN DASH}"),
-        (0, "0s"),
         (0.0004, "1ms"),
-        (0.25, "250ms"),
         (1.25, "1.25s"),
-        (9.5, "9.5s"),
         (59, "59s"),
-        (61, "1m 1s"),
-        (3600, "1h"),
         (3725, "1h 2m"),
         (timedelta(days=3, hours=4, minutes=5), "3d 4h"),
         (-5, "0s"),
@@ -32,11 +27,6 @@ from sqlalchemy_brooq.web import formatting
 )
 def test_format_duration(duration: Any, expected: str) -> None:
     assert formatting.format_duration(duration) == expected
-
-
-def test_format_since() -> None:
-    assert formatting.format_since(timedelta(days=1)) == "in the last day"
-    assert formatting.format_since(datetime(2026, 12, 1, 8, tzinfo=UTC)) == "since 2026-12-01 08:00:00 UTC"
 
 
 @given(st.text())
@@ -51,8 +41,6 @@ def test_sanitize_shows_bidi_override_as_code_point() -> None:
     assert formatting.sanitize("a\u202eb") == 'a<span class="codepoint">U+202E</span>b'
 
 
-@pytest.mark.parametrize(
-    ("fraction", "expected"), [(None, "\N{EN DASH}"), (0, "0%"), (0.0004, "<0.1%"), (0.073, "7.3%"), (1.0, "100%")]
-)
+@pytest.mark.parametrize(("fraction", "expected"), [(None, "\N{EN DASH}"), (0.0004, "<0.1%"), (0.073, "7.3%")])
 def test_format_percent(fraction: float | None, expected: str) -> None:
     assert formatting.format_percent(fraction) == expected

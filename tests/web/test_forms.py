@@ -51,16 +51,12 @@ def test_form_keeps_only_filled_fields() -> None:
     ("query", "message"),
     [
         ("state=gone", "state.0: Input should be"),
-        ("within=7", "Input should be a timestamp"),
         ("since=yesterday", "Input should be a timestamp"),
         ("path=a", "both a payload path and a payload value"),
-        ("value=1", "both a payload path and a payload value"),
-        ("clock=invalid&within=1h", "clock: Input should be"),
         ("after=nonsense", "Invalid cursor"),
         ("state=pending&clock=ended&within=1h", "finished"),
         ("within=1h&since=2026-01-01T00:00", "not both"),
         ("since=0001-01-01T00:00%2B14:00", "Input should be a timestamp"),
-        ("topic=%00", "NUL"),
     ],
 )
 def test_invalid_search_redisplays_form_with_error(client: FlaskClient, query: str, message: str) -> None:

@@ -36,8 +36,9 @@ COLUMNS: dict[str, Any] = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mask", COLUMNS)
+@pytest.mark.parametrize(
+    "mask", [mask if mask == "payload.password" else pytest.param(mask, marks=pytest.mark.extended) for mask in COLUMNS]
+)
 def test_masked_value_appears_nowhere(engine: Engine, mask: str) -> None:
     (job_id,) = insert_jobs(engine, "dead", **COLUMNS[mask])
     listing = "/api/jobs?include=key&include=error&include=payload&include=result"
@@ -58,15 +59,18 @@ def test_masked_value_appears_nowhere(engine: Engine, mask: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("mask", "query"), [("payload.password", "payload.password"), ("idempotency_key", "key"), ("unique_key", "key")]
+    ("mask", "query"),
+    [
+        ("payload.password", "payload.password"),
+        pytest.param("idempotency_key", "key", marks=pytest.mark.extended),
+        pytest.param("unique_key", "key", marks=pytest.mark.extended),
+    ],
 )
 def test_masked_value_cannot_be_guessed(engine: Engine, mask: str, query: str) -> None:
     assert "cannot be searched" in ApiClient(engine, masks=[mask]).get_error(f"jobs?{query}={VALUE}")
 
 
-@pytest.mark.parametrize(
-    "mask", ["", "a..b", "a.", " a", "a,b", "*_token", "items.*.a", "items[0].a", "items.0.a", "$.a"]
-)
+@pytest.mark.parametrize("mask", ["", "a..b", " a", "*_token", "items[0].a", "items.0.a"])
 def test_mask_that_would_hide_nothing_is_rejected(mask: str) -> None:
     with pytest.raises(ConfigError, match="is not supported: use one name or dotted path"):
         make_client(masks=[mask])

@@ -21,6 +21,9 @@ from tests.support.web import (
     bearer,
 )
 
+pytestmark = pytest.mark.slow
+
+
 ASCII_TOKEN = "t0ken-0123456789"  # noqa: S105
 BEARER = bearer(ASCII_TOKEN)
 REFERENCE = ROOT / "docs" / "reference" / "http-api.md"
@@ -54,14 +57,6 @@ def test_every_route_is_documented() -> None:
     assert documented_operations().keys() == routes(create_app(OFFLINE_ENGINE, token=ASCII_TOKEN))
 
 
-def test_every_component_is_referenced() -> None:
-    description = api.build_document("")
-
-    for kind, names in description["components"].items():
-        for name in names:
-            assert kind == "securitySchemes" or f"#/components/{kind}/{name}'" in str(description), name
-
-
 def test_reference_lists_every_route() -> None:
     rows = [[f"{method.upper()} {path}", item["summary"]] for (path, method), item in documented_operations().items()]
 
@@ -76,7 +71,6 @@ def test_reference_lists_every_parameter() -> None:
     ) == sorted(names)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["positive", "negative"])
 def test_api_conforms_to_schema(engine: Engine, mode: str) -> None:
     import schemathesis

@@ -1,45 +1,34 @@
-"""Pausing topics, running jobs early, recent failures and the topic table."""
+"""Running jobs and schedules early, groups of failures, read-only access and the audit log."""
 
 from __future__ import annotations
 
 import html
 import logging
 import re
-from datetime import timedelta
+from uuid import UUID
 
 import pytest
 from sqlalchemy import Engine, text
+from sqlalchemy.orm import Session
 
-from tests.support.catalogs import run_sql
+from sqlalchemy_brooq import Schedule, testing
+from sqlalchemy_brooq.admin import bulk
 from tests.support.commands import invoke_json
-from tests.support.incident import insert_child, insert_worker
+from tests.support.dashboard import (
+    audit_lines,
+)
+from tests.support.graphs import end
+from tests.support.incident import insert_child
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
+from tests.support.schedules import add_schedules, run_sql
 from tests.support.waiting import job_row
 from tests.support.web import READ_TOKEN, ApiClient, bearer
 
+pytestmark = pytest.mark.extended
+
+
 LATER = "now() + interval '1 h'"
-
-
-@pytest.fixture
-def api(engine: Engine, caplog: pytest.LogCaptureFixture) -> ApiClient:
-    caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
-    return ApiClient(engine, statement_timeout=timedelta(seconds=30))
-
-
-def audit_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
-    lines = (record.getMessage() for record in caplog.records if record.name.endswith("audit"))
-    return [line.removeprefix("token at 127.0.0.1 ") for line in lines]
-
-
-def test_pause_and_resume(api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:
-    assert api.post("topics/mail/pause") == {"paused": True, "changed": True}
-    assert api.post("topics/mail/pause") == {"paused": True, "changed": False}
-    assert [(topic["topic"], topic["paused"]) for topic in api.get("topics")["topics"]] == [("mail", True)]
-    assert api.post("topics/mail/resume") == {"paused": False, "changed": True}
-    assert api.get("topics")["topics"] == []
-    assert audit_lines(caplog) == ["paused 1: topics=mail", "paused 0: topics=mail", "resumed 1: topics=mail"]
-    api.post("topics/Not%20Valid/pause", code=422)
 
 
 def test_run_now(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:
@@ -101,17 +90,6 @@ def test_failure_groups_link_to_their_jobs(engine: Engine, api: ApiClient) -> No
     ]
 
 
-def test_topics_are_paginated(engine: Engine, api: ApiClient) -> None:
-    run_sql(engine, "INSERT INTO job (topic) SELECT 't' || n FROM generate_series(10, 39) AS n")
-    insert_worker(engine, topics=[f"t{n}" for n in range(10, 39)])
-
-    pages = [api.get_page(f"/parts/summary{query}") for query in ("", "?page=2", "?page=99", "?page=-1", "?page=x")]
-
-    assert [page.count('class="topic" id="topic-') for page in pages] == [25, 5, 5, 25, 25]
-    assert 'hx-get="/parts/summary?page=2"' in pages[1]
-    assert "ready jobs of t39." in re.sub("<.+?>", "", pages[0])
-
-
 def test_empty_topic_list_is_rejected(engine: Engine, api: ApiClient) -> None:
     insert_jobs(engine, "pending")
     insert_jobs(engine, "dead")
@@ -144,3 +122,46 @@ def test_step_with_a_dot_in_its_name_is_masked(engine: Engine) -> None:
     (step,) = ApiClient(engine, masks=["card.pin"]).get(f"jobs/{job_id}")["steps"]
 
     assert step["result"] == "•••"
+
+
+def test_each_batch_is_audited(
+    engine: Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
+    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
+    ids = [*map(str, sorted(insert_jobs(engine, "pending", count=3)))]
+    api = ApiClient(engine)
+
+    api.post("jobs/cancel", {"ids": ids})
+    api.post("jobs/replay", {"filter": {"states": ["canceled"]}, "expected": 3})
+
+    assert [record.getMessage().removeprefix("token at 127.0.0.1 ") for record in caplog.records] == [
+        f"canceled 2: {', '.join(ids)}",
+        "canceled 1: (continued)",
+        "replayed 2: states=canceled",
+        "replayed 1: states=canceled",
+    ]
+
+
+def test_audit_log_needs_no_logging_configuration(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    ApiClient(engine).post("topics/mail/pause")
+
+    assert caplog.messages == ["token at 127.0.0.1 paused 1: topics=mail"]
+
+
+@pytest.mark.parametrize("last", range(3))
+def test_ticks_are_skipped_until_the_tick_and_all_extra_jobs_have_ended(engine: Engine, last: int) -> None:
+    def tick() -> list[UUID]:
+        with Session(engine) as session, session.begin():
+            testing.advance(session, "1h")
+        return run_sql(engine, "SELECT id FROM job WHERE state = 'pending'")
+
+    add_schedules(engine, Schedule("s", "t", every="1h", overlap="skip"))
+    ids = tick()
+    ids += [UUID(ApiClient(engine).post("schedules/s/run")["job_id"]) for _ in range(2)]
+    remaining = ids.pop(last)
+
+    end(engine, "done", *ids)
+    assert tick() == [remaining]
+    end(engine, "done", remaining)
+    assert len(tick()) == 1

@@ -19,7 +19,7 @@ from tests.support.incident import insert_child, insert_worker
 from tests.support.plans import job_scans, pages
 from tests.support.rows import insert_jobs
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
 DEAD = frozenset({JobState.DEAD})

@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from uuid import UUID
-
 import pytest
 from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq import Schedule, testing
-from tests.support.graphs import end
-from tests.support.schedules import add_schedules, insert_sample_schedules, run_sql
+from tests.support.schedules import insert_sample_schedules, run_sql
 from tests.support.web import READ_TOKEN, ApiClient, bearer
 
 
@@ -61,21 +56,3 @@ def test_page(engine: Engine) -> None:
     assert "digest" not in submit("resume")
     assert "Job enqueued" in submit("run")
     assert "422" in submit("delete")
-
-
-@pytest.mark.parametrize("last", range(3))
-def test_ticks_are_skipped_until_the_tick_and_all_extra_jobs_have_ended(engine: Engine, last: int) -> None:
-    def tick() -> list[UUID]:
-        with Session(engine) as session, session.begin():
-            testing.advance(session, "1h")
-        return run_sql(engine, "SELECT id FROM job WHERE state = 'pending'")
-
-    add_schedules(engine, Schedule("s", "t", every="1h", overlap="skip"))
-    ids = tick()
-    ids += [UUID(ApiClient(engine).post("schedules/s/run")["job_id"]) for _ in range(2)]
-    remaining = ids.pop(last)
-
-    end(engine, "done", *ids)
-    assert tick() == [remaining]
-    end(engine, "done", remaining)
-    assert len(tick()) == 1

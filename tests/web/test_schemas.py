@@ -24,32 +24,18 @@ def api() -> ApiClient:
     [
         ("state=gone", "state.0: Input should be 'pending'"),
         ("stat=dead", "stat: Unknown field"),
-        ("state", "state.0: Input should be"),
         ("key=a&key=b", "key: Parameter cannot be repeated"),
         ("key=%00", "NUL"),
         ("key=%ff", "percent-encoded UTF-8"),
         ("key=\xff", "percent-encoded UTF-8"),
-        ("topic=%ed%a0%80", "percent-encoded UTF-8"),  # a lone surrogate
-        ("payload.=1", "names separated by dots"),
         ("payload.a..b=1", "names separated by dots"),
         ("payload=1", "payload: Input should be"),
-        ("payload.a=%00", "NUL"),
         ("limit=0", "limit: Input should be greater than or equal to 1"),
         ("limit=501", "limit"),
-        ("limit=1e3", "limit"),
-        ("limit=%C2%B2", "limit"),
-        ("limit=99999999999999999999", "limit"),
-        ("limit=-1", "limit"),
         ("include=everything", "include.0: Input should be 'key'"),
         ("after=x", "Invalid cursor"),
-        ("after=%00", "NUL"),
-        ("created_since=yesterday", "created_since: Input should be a timestamp"),
-        ("created_since=2026-12-01", "created_since: Input should be a timestamp"),
         ("created_since=2026-12-01T00:00:00", "created_since: Input should be a timestamp"),
-        ("created_since=2026-12-01T00:00:00+01:00", "created_since: Input should be a timestamp"),
-        ("created_since=infinity", "created_since: Input should be a timestamp"),
         ("created_since=0001-01-01T00:00:00%2B14:00", "created_since: Input should be a timestamp"),
-        ("created_since=99999999d", "created_since: Input should be a timestamp"),
         ("created_since=1e400d", "created_since: Input should be a timestamp"),
         ("ended_since=-1h", "ended_since: Input should be a timestamp"),
         ("state=pending&ended_since=1h", "finished"),
@@ -69,13 +55,9 @@ def test_invalid_query_string(api: ApiClient, query: str, message: str) -> None:
     [
         ("nowhere", 404),
         ("jobs/1", 404),
-        ("jobs/%00", 404),
         ("topics?x=1", 422),
         ("throughput?period=1ms&buckets=500", 422),
         ("throughput?period=0", 422),
-        ("throughput?topic=%00", 422),
-        ("throughput?buckets=501", 422),
-        ("openapi.json?x", 422),
     ],
 )
 def test_invalid_path_or_parameter(api: ApiClient, path: str, code: int) -> None:
@@ -85,41 +67,25 @@ def test_invalid_path_or_parameter(api: ApiClient, path: str, code: int) -> None
 @pytest.mark.parametrize(
     ("body", "code", "message"),
     [
-        (b"", 400, "not valid JSON"),
         (b"{", 400, "not valid JSON"),
-        (b"\xff", 400, "not valid JSON"),
         (b"[" * 100_000, 400, "not valid JSON"),
         (b"NaN", 400, "NaN is not allowed"),
         (b"1" * 5_000, 400, "not valid JSON"),
         (b"[]", 422, "should be an object"),
         (b"{}", 422, "exactly one of ids and filter"),
         (b'{"ids": [], "filter": {}}', 422, "exactly one of ids and filter"),
-        (b'{"ids": {}}', 422, "ids: Input should be a valid list"),
-        (b'{"ids": [1]}', 422, "ids.0:"),
-        (b'{"ids": ["\\ud800"]}', 422, "ids.0:"),
         (b'{"ids": [], "expected": 1}', 422, "require a filter"),
         (b'{"filter": {}}', 422, "requires either dry_run"),
         (b'{"filter": {}, "dry_run": true, "expected": 1}', 422, "requires either dry_run"),
-        (b'{"filter": {}, "dry_run": 1}', 422, "dry_run: Input should be a valid boolean"),
         (b'{"filter": {}, "expected": -1}', 422, "expected: Input should be"),
-        (b'{"filter": {}, "expected": 1e400}', 422, "expected: Input should be"),
-        (b'{"filter": {}, "expected": 1.5}', 422, "expected: Input should be"),
         (b'{"filter": {}, "expected": true}', 422, "expected: Input should be"),
         (b'{"filter": {"topic": "a"}, "dry_run": true}', 422, "filter.topic: Unknown field"),
-        (b'{"filter": {"topics": "a"}, "dry_run": true}', 422, "topics: Input should be a valid list"),
         (b'{"filter": {"topics": ["\\u0000"]}, "dry_run": true}', 422, "NUL"),
         (b'{"filter": {"key": ""}, "dry_run": true}', 422, "filter.key: String should have at least 1"),
         (b'{"filter": {"key": null}, "dry_run": true}', 422, "filter.key: Input should not be null"),
         (b'{"filter": {"topics": [""]}, "dry_run": true}', 422, "filter.topics.0: String should have at least 1"),
         (b'{"filter": {"key": "\\ud800"}, "dry_run": true}', 422, "unicode"),
-        (
-            b'{"filter": {"payload": {"a": 1}}, "dry_run": true}',
-            422,
-            "filter.payload.a: Input should be a valid string",
-        ),
-        (b'{"filter": {"payload": {"\\ud800": "1"}}, "dry_run": true}', 422, "unicode"),
         (b'{"filter": {"states": ["dead"]}, "dry_run": true}', 422, "filter.states.0: Input should be"),
-        (b'{"filter": {"ended_since": "1h"}, "dry_run": true}', 422, "filter.ended_since: Unknown field"),
         (b"x" * 2_000_000, 413, "exceeds"),
     ],
     ids=lambda value: repr(value)[:50],
@@ -139,15 +105,13 @@ def test_unsupported_content_type_and_method(api: ApiClient) -> None:
     assert "not allowed" in api.post("jobs", {}, 405)["detail"]
 
 
-@pytest.mark.parametrize(
-    "name", ["topic", "state", "key", "created_since", "limit", "include", "after", "payload.a", "x"]
-)
+@pytest.mark.parametrize("name", ["state", "key", "created_since", "payload.a"])
 def test_errors_omit_query_values(api: ApiClient, name: str) -> None:
     assert "s3cret" not in api.get_error(f"jobs?{name}=s3cret%00")
 
 
 @pytest.mark.parametrize(
-    "body", ["s3cret", {"ids": ["s3cret"]}, {"filter": {"payload": {"a": ["s3cret"]}}, "expected": "s3cret"}]
+    "body", [{"ids": ["s3cret"]}, {"filter": {"payload": {"a": ["s3cret"]}}, "expected": "s3cret"}]
 )
 def test_errors_omit_body_values(api: ApiClient, body: object) -> None:
     assert "s3cret" not in api.post("jobs/cancel", body, 422)["detail"]

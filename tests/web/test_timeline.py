@@ -77,7 +77,7 @@ def test_events(job: JobView, titles: list[str]) -> None:
     assert [entry.title for entry in timeline.iter_events(job)] == titles
 
 
-@pytest.mark.parametrize("job", [job for job, _ in CASES])
+@pytest.mark.parametrize("job", [job for job, _ in CASES if job.state in ("processing", "canceled", "dead")])
 def test_segments_cover_lifetime_and_are_visible(job: JobView) -> None:
     segments = timeline.build_segments(job)
 

@@ -1,140 +1,25 @@
-"""The page of a topic, and the overview's table of topics."""
+"""Topics on the overview, on their own page and on the workers page."""
 
 from __future__ import annotations
 
-import html
 import re
-import threading
-from datetime import timedelta
-from typing import Any
-from urllib.parse import urlencode
 
 import pytest
-from flask import has_request_context
-from sqlalchemy import Engine, StaticPool, create_engine, event, func, select
-from werkzeug.test import TestResponse
+from sqlalchemy import Engine
 
-import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.admin import durations, stats
-from sqlalchemy_brooq.admin.jobs import QueryTimeout
-from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.db.sql import stats as stats_sql
-from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.web import Role, auth, create_app
+from sqlalchemy_brooq.admin import stats
 from tests.support.catalogs import run_sql
-from tests.support.commands import invoke_json
-from tests.support.incident import insert_child, insert_worker
-from tests.support.rows import hold_keys, insert_jobs
-from tests.support.web import CSRF_TOKEN, READ_TOKEN, ApiClient, bearer
+from tests.support.dashboard import (
+    plain_text,
+    topic_headings,
+    topic_reasons,
+)
+from tests.support.incident import insert_worker
+from tests.support.rows import insert_jobs
+from tests.support.web import ApiClient
 
 LATER = "now() + interval '1 h'"
 PAGE = "/topic?name=t"
-MARKUP = "<img src=x>"
-
-
-@pytest.fixture
-def api(engine: Engine) -> ApiClient:
-    return ApiClient(engine, statement_timeout=timedelta(seconds=30))
-
-
-def submit(api: ApiClient, path: str, **fields: str) -> TestResponse:
-    return api.app.test_client().post(path, data=fields, headers=bearer(), follow_redirects=True)
-
-
-def link(page: str, element_id: str) -> str:
-    (url,) = re.findall(f'id="{element_id}"[^>]* href="(.+?)"', page)
-    return html.unescape(url).partition("#")[0]
-
-
-def listed_jobs(api: ApiClient, page: str, element_id: str) -> set[str]:
-    return set(re.findall('id="row-(.+?)"', api.get_page(link(page, element_id))))
-
-
-def plain(page: str) -> str:
-    return " ".join(html.unescape(re.sub("<.+?>", "", page)).split())
-
-
-def topic_headings(page: str) -> list[str]:
-    return list(map(plain, re.findall('<a class="topic" id="topic-.+?</th>', page)))
-
-
-def reasons(api: ApiClient) -> dict[str, str]:
-    return {reason["code"]: reason["text"] for reason in api.get("topic?name=t")["reasons"]}
-
-
-# The page of a topic
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["a.b", "..", "/a//b/", f"a&b=c#d {MARKUP}"])
-def test_any_topic_has_a_page(engine: Engine, api: ApiClient, name: str) -> None:
-    insert_jobs(engine, "dead", topic=name, last_error=f"'E: {MARKUP} 1 {MARKUP}'")
-
-    page = api.get_page(link(api.get_page("/"), "topic-1"))
-
-    assert f"<h1>{html.escape(name)}</h1>" in page
-    assert MARKUP not in page
-    assert len(listed_jobs(api, page, "failure-1")) == 1
-    assert ('id="controls"' in page) == (name == "a.b")
-    assert api.get(f"topic?{urlencode({'name': name})}")["counts"]["last_hour"]["dead"] == 1
-
-
-def test_topic_names_link_to_the_page(engine: Engine, api: ApiClient) -> None:
-    (parent,) = insert_jobs(engine, "pending")
-    child = insert_child(engine, parent, topic="u")
-    insert_worker(engine)
-
-    for path in ("/jobs", f"/jobs/{parent}", f"/jobs/{child}", "/workers"):
-        assert f'href="{PAGE}"' in api.get_page(path), path
-
-
-@pytest.mark.parametrize("path", ["/topic", "/topic?name=", "/topic?name=%00", "/api/topic", "/api/durations"])
-def test_topic_is_required(api: ApiClient, path: str) -> None:
-    assert api.app.test_client().get(path, headers=bearer()).status_code == 422
-
-
-def test_durations_are_shown(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    insert_jobs(engine, "done", count=61)
-    monkeypatch.setattr(durations, "MAX_JOBS_READ", 60)
-
-    page = plain(api.get_page(PAGE))
-
-    assert page.count("Run timep50 2mp95 2m") == page.count("Waiting timep50 3mp95 3m") == 2
-    assert "only the latest 1 job per 30 minutes were read" in page
-    assert api.get("durations?topic=t&period=1d&buckets=2")["total"]["run_p95_seconds"] == 120
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("query", ["get_durations", "get_topic_status", "count_topic", "list_failures"])
-def test_timeout_spares_the_other_panels(api: ApiClient, monkeypatch: pytest.MonkeyPatch, query: str) -> None:
-    def time_out(*_: Any) -> None:
-        raise QueryTimeout("too slow")
-
-    monkeypatch.setattr(f"sqlalchemy_brooq.web.backend.Backend.{query}", time_out)
-
-    page = api.get_page(PAGE)
-
-    assert 1 <= page.count("Too slow.") <= 2
-    assert "Pause topic" in page
-
-
-def test_limits_and_slots_hold_ready_jobs_back(engine: Engine, api: ApiClient) -> None:
-    assert list(reasons(api)) == ["no_worker"]
-    limits = {"global_concurrency": 2, "local_concurrency": 1, "rate_limit": "5/s", "fifo": True}
-    insert_worker(engine, slots=1, limits={"t": limits})
-    assert reasons(api) == {}
-    insert_jobs(engine, "pending")
-    assert list(reasons(api)) == ["rate_limit", "fifo"]
-
-    (abandoned, _) = insert_jobs(engine, "processing", count=2)
-    run_sql(engine, f"UPDATE job SET locked_by = '{MARKUP}' WHERE id = '{abandoned}'")
-
-    assert reasons(api).keys() == {*limits, "busy", "worker_gone"}
-    assert f"{MARKUP} is gone, but still holding 1 job (1 of 2 slots" in reasons(api)["worker_gone"]
-    assert link(api.get_page(PAGE), "obstacle-worker_gone") == f"/jobs/{abandoned}"
-    assert MARKUP not in api.get_page(PAGE) + api.get_page("/")
-    assert {each["worker"]: each["is_gone"] for each in api.get("holders")["holders"]} == {MARKUP: True, "w1": False}
-    assert plain(api.get_page("/parts/running")).count(f"gone {MARKUP}") == 2
 
 
 def test_holds_are_shown(engine: Engine, api: ApiClient) -> None:
@@ -142,156 +27,9 @@ def test_holds_are_shown(engine: Engine, api: ApiClient) -> None:
     run_sql(engine, f"INSERT INTO brooq_hold VALUES ('t', {LATER})")
     run_sql(engine, f"INSERT INTO brooq_key VALUES (1, 't', {LATER}, true), (2, 't', {LATER}, true)")
 
-    assert list(reasons(api)) == ["topic_hold", "key_hold"]
-    assert "2 keys" in reasons(api)["key_hold"]
+    assert list(topic_reasons(api)) == ["topic_hold", "key_hold"]
+    assert "2 keys" in topic_reasons(api)["key_hold"]
     assert 'id="resume"' in api.get_page(PAGE)
-
-
-def test_held_key_is_shown_through_a_waiting_job(engine: Engine, api: ApiClient) -> None:
-    insert_jobs(engine, "pending", concurrency_key="'free'")
-    (job_id,) = insert_jobs(engine, "pending", concurrency_key="'acme'")
-    hold_keys(engine, "'acme'")
-
-    assert [(held["key"], held["job_id"]) for held in api.get("topic?name=t")["holds"]["keys"]] == [
-        ("acme", str(job_id))
-    ]
-    assert link(api.get_page(PAGE), "held-key-1") == f"/jobs/{job_id}"
-    assert "acme" not in ApiClient(engine, masks=["concurrency_key"]).get_page(PAGE)
-
-
-def test_pause_with_a_reason_and_resume(api: ApiClient) -> None:
-    paused = submit(api, "/topics/pause?back=topic", topic="t", reason=MARKUP).text
-
-    assert re.search(rf"Paused \w+ ago by token \({MARKUP}\)", plain(paused))
-    assert MARKUP not in paused + api.get_page("/")
-    assert "Topic resumed" in submit(api, "/topics/resume?back=topic", topic="t").text
-    assert "paused" not in reasons(api)
-
-
-def test_override_and_clear_limits(engine: Engine, api: ApiClient) -> None:
-    insert_worker(engine, limits={"t": {"rate_limit": "100/s"}})
-
-    page = submit(api, "/topic/limits?name=t", rate_limit=" 5/s ", global_concurrency="2", reason=MARKUP).text
-
-    limits = api.get("topic?name=t")["limits"]
-    assert limits["effective"] == {"rate_limit": "5/s", "global_concurrency": 2}
-    assert (limits["override"]["by"], limits["override"]["reason"]) == ("token", MARKUP)
-    assert "rate_limit 100/s override 5/s" in plain(page)
-    assert 'name="rate_limit" value="5/s"' in page
-    assert topic_headings(api.get_page("/")) == ["t override"]
-    assert MARKUP not in page
-    assert "Override cleared" in submit(api, "/topic/limits?name=t", rate_limit="5/s", clear="1").text
-    assert api.get("topic?name=t")["limits"]["override"] is None
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("rate_limit", MARKUP),
-        *(("global_concurrency", value) for value in ("0", "1.5", "9" * 20)),
-        ("reason", "x" * 2000),
-    ],
-    ids=lambda value: value[:20],
-)
-def test_invalid_override_is_shown_again(api: ApiClient, name: str, value: str) -> None:
-    response = submit(api, "/topic/limits?name=t", **{"rate_limit": "1/s", name: value})
-
-    assert response.status_code == 422
-    assert f'value="{html.escape(value)}"' in response.text
-    assert MARKUP not in response.text
-    assert api.get("topic?name=t")["limits"]["override"] is None
-
-
-def test_changes_need_write_access_and_a_csrf_token(engine: Engine, api: ApiClient) -> None:
-    writer, reader = (create_app(engine, anonymous=role).test_client() for role in (Role.WRITE, Role.READ))
-    fields = {"topic": "t", "rate_limit": "1/s"}
-
-    for path in ("/topic/limits?name=t", "/topics/pause?back=topic"):
-        for client, token in ((writer, ""), (writer, "y" * 22), (reader, CSRF_TOKEN)):
-            client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
-            assert client.post(path, data={**fields, "csrf_token": token}).status_code == 403
-    assert (api.get("topic?name=t")["limits"]["override"], list(reasons(api))) == (None, ["no_worker"])
-
-    assert writer.post("/topics/pause", data={**fields, "csrf_token": CSRF_TOKEN}).status_code == 303
-    assert 'method="post"' not in ApiClient(api.app, READ_TOKEN).get_page(PAGE)
-    for path in (PAGE, "/parts/topic?name=t", "/parts/durations?name=t", "/api/topic?name=t", "/api/durations?topic=t"):
-        assert api.app.test_client().get(path).status_code in (302, 401)
-
-
-@pytest.mark.slow
-def test_reasons_can_be_masked(engine: Engine) -> None:
-    insert_worker(engine)
-    (job_id,) = insert_jobs(engine, "pending")
-    with engine.begin() as connection:
-        brooq.pause(connection, "u", reason="hunter2")
-        brooq.set_limits(connection, "t", rate_limit="1/s", reason="hunter2")
-    unmasked, masked = ApiClient(engine), ApiClient(engine, masks=["reason"])
-    topics = PAGE, "/topic?name=u", "/api/topic?name=t", "/api/topic?name=u"
-
-    for path in ("/", *topics, "/api/topics", "/api/limits", f"/jobs/{job_id}"):
-        assert ["hunter2" in client.get_page(path) for client in (unmasked, masked)] == [True, False], path
-
-
-def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClient) -> None:
-    gateway = insert_jobs(engine, "dead", count=3, last_error="'HTTPError: 502 for order ' || gen_random_uuid()")
-    declined = insert_jobs(engine, "dead", count=2, last_error="'HTTPError: 402 declined'")
-    insert_jobs(engine, "dead", topic="u", last_error="'HTTPError: 402 declined'")
-
-    page = api.get_page(PAGE)
-
-    assert [(group["prefix"], group["dead"]) for group in api.get("failures?topic=t")["failures"]] == [
-        ("HTTPError: 502 for order", 3),
-        ("HTTPError: 402 declined", 2),
-    ]
-    assert listed_jobs(api, page, "failure-1") == set(map(str, gateway))
-    assert listed_jobs(api, page, "failure-2-dead") == set(map(str, declined))
-    assert link(api.get_page("/"), "failure-1") == link(page, "failure-1")
-    masked = ApiClient(engine, masks=["last_error"])
-    assert len(listed_jobs(masked, masked.get_page(PAGE), "failure-1")) == 5
-    assert "cannot be searched" in masked.get_error("jobs?error_group=1")
-
-
-def test_link_of_a_group_matches_exactly_its_jobs(engine: Engine, api: ApiClient) -> None:
-    groups = [
-        ["E: Request req_4a1: Your card was declined", "E: Request req_LqXbTzWe: Your card was declined"],
-        ["E: Request req_7b2: Try again later"],
-        ["E: Request req_7b2: Try again later, or never"],
-        ["E: 1,024.5 ms for ada@post.example\nfirst", "E: 404 ms for bob@b.example\nfirst"],
-        ["E: 7 ms for ada@post.example\nsecond"],
-        ["E: status 402"],
-        ["E: status 502"],
-        ["S3Error: x"],
-        ["S4Error: x"],
-    ]
-    expected = [{str(insert_jobs(engine, "dead", last_error=f"'{error}'")[0]) for error in errors} for errors in groups]
-
-    page = api.get_page("/")
-
-    found = [listed_jobs(api, page, f"failure-{number}") for number in range(1, len(groups) + 1)]
-    assert sorted(map(sorted, found)) == sorted(map(sorted, expected))
-    group = api.get("failures")["failures"][0]
-    assert len(invoke_json(engine.url, "jobs", "--error-group", group["error_group"])) == group["dead"] == 2
-    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 2}
-    assert api.post("jobs/replay", body)["changed"] == 2
-
-
-def test_failure_groups_may_exceed_the_statement_timeout(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    def slow_group(error: Any = JOB.c.last_error) -> Any:
-        return func.concat(func.left(error, 1), select(func.pg_sleep(0.55)).scalar_subquery())
-
-    for module in (jobs_sql, stats_sql):
-        monkeypatch.setattr(module, "error_group", slow_group)
-    insert_jobs(engine, "dead", last_error="'E: thousands of long messages'")
-    api = ApiClient(engine, statement_timeout="500ms")
-
-    (group,) = api.get("failures")["failures"]
-    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 1}
-
-    assert api.post("jobs/replay", body)["changed"] == 1
-
-
-# The overview
 
 
 def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
@@ -315,40 +53,6 @@ def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
     ]
 
 
-def test_listeners_of_the_engine_run_in_the_request_context(engine: Engine, api: ApiClient) -> None:
-    in_request: set[bool] = set()
-    event.listen(engine, "begin", lambda _: in_request.add(has_request_context()))
-
-    for path in ("/", PAGE):
-        api.get_page(path)
-
-    assert in_request == {True}
-
-
-def test_shared_connection_is_used_by_one_thread(engine: Engine) -> None:
-    shared = create_engine(engine.url, poolclass=StaticPool)
-    threads: set[int] = set()
-    event.listen(shared, "begin", lambda _: threads.add(threading.get_ident()))
-
-    try:
-        ApiClient(shared).get_page("/")
-    finally:
-        shared.dispose()
-
-    assert threads == {threading.get_ident()}
-
-
-def test_worst_topic_comes_first(engine: Engine, api: ApiClient) -> None:
-    for topic, dead, done in (("one", 1, 0), ("many", 30, 1_000), ("most", 20, 2)):
-        insert_jobs(engine, "dead", topic=topic, count=dead)
-        insert_jobs(engine, "done", topic=topic, count=done)
-
-    page = api.get_page("/")
-
-    assert [heading.split()[0] for heading in topic_headings(page)] == ["most", "many", "one"]
-    assert page.count('tag-danger">failing') == 1
-
-
 def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
     recent = {"created_at": "now() - interval '5 min'", "updated_at": "now() - interval '5 min'"}
     insert_worker(engine, topics=["t", "u"])
@@ -358,21 +62,12 @@ def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
     insert_jobs(engine, "pending", topic="u")
     insert_jobs(engine, "pending", topic="unserved", count=3)
 
-    overview = plain(api.get_page("/"))
+    overview = plain_text(api.get_page("/"))
 
     assert re.search(r"Growing by \S+ per minute 201 ready jobs will be done in about (18|19|2[0-2])m", overview)
     assert "3 ready jobs are not moving, in unserved" in overview
     assert "Last hour: 255 enqueued, 55 finished" in api.get_page(PAGE)
     assert "Shrinking" in api.get_page("/topic?name=u")
-
-
-def test_only_stuck_jobs_are_called_not_moving(engine: Engine, api: ApiClient) -> None:
-    insert_worker(engine, topics=["backfill", "stuck"])
-    insert_jobs(engine, "pending", topic="backfill", created_at="now()", available_at="now()")
-    insert_jobs(engine, "pending", topic="stuck", count=2, available_at="now() - interval '5 min'")
-
-    assert "Steady No estimate yet for 1 ready job." in plain(api.get_page("/topic?name=backfill"))
-    assert "2 ready jobs are not moving, in stuck." in plain(api.get_page("/"))
 
 
 def test_large_day_is_estimated_except_for_dead_jobs(
@@ -390,62 +85,6 @@ def test_large_day_is_estimated_except_for_dead_jobs(
     page = api.get_page(PAGE)
     assert "is estimated from a sample" in page
     assert re.search("Last hour: 50[01] enqueued", page)
-
-
-def test_sort_order_survives_paging_refresh_and_pause(engine: Engine, api: ApiClient) -> None:
-    run_sql(
-        engine,
-        "INSERT INTO job (topic, state) SELECT 't' || n, 'done' FROM generate_series(10, 39) n, generate_series(1, n)",
-    )
-
-    first = api.get_page(link(api.get_page("/"), "sort-done_hour"))
-    second = api.get_page(link(first, "topics-next"))
-
-    assert topic_headings(first) + topic_headings(second) == [f"t{n}" for n in range(39, 9, -1)]
-    refresh = html.unescape(re.findall('hx-get="(/parts/summary.*?)"', second)[0])
-    assert topic_headings(api.get_page(refresh)) == topic_headings(second)
-    pause = html.unescape(re.findall('action="(/topics/pause.*?)"', second)[0])
-    assert topic_headings(submit(api, pause, topic="t39").text) == topic_headings(second)
-    assert topic_headings(api.get_page(link(first, "sort-done_hour")))[0] == "t10"
-    assert topic_headings(api.get_page("/?sort=-troubles"))[0].startswith("t39 paused")
-
-
-def test_counts_link_to_their_jobs(engine: Engine, api: ApiClient) -> None:
-    jobs = {state: insert_jobs(engine, state) for state in ("processing", "done", "dead")}
-    jobs["ready"] = insert_jobs(engine, "pending")
-    jobs["scheduled"] = insert_jobs(engine, "pending", available_at=LATER)
-    jobs["failed"] = insert_jobs(engine, "failed", available_at=LATER)
-    jobs["blocked"] = [insert_child(engine, jobs["ready"][0])]
-    insert_jobs(engine, "done", updated_at="now() - interval '2 h'")
-
-    page = api.get_page("/")
-
-    assert page.count('<span class="tile-value">1</span>') == 6
-    for name, (job_id,) in jobs.items():
-        cell = f"{name}_hour-1" if name in ("done", "dead") else f"{name}-1"
-        assert listed_jobs(api, page, f"tile-{name}") == listed_jobs(api, page, cell) == {str(job_id)}, name
-
-
-def test_replayed_jobs_are_no_trouble(engine: Engine, api: ApiClient) -> None:
-    first, second = insert_jobs(engine, "dead", count=2, last_error="'KeyError: 7'")
-    api.post(f"jobs/{first}/replay")
-    assert "failing 1 dead" in plain(api.get_page("/"))
-    api.post(f"jobs/{second}/replay")
-
-    page = api.get_page("/")
-
-    assert "KeyError: 7 all replayed" in plain(page)
-    assert not re.search("count-dead|tile-danger|failing", page)
-    assert [(group["dead"], group["replayed"]) for group in api.get("failures")["failures"]] == [(2, 2)]
-
-
-def test_invalid_schedule_is_on_the_overview(engine: Engine, api: ApiClient) -> None:
-    run_sql(engine, f"INSERT INTO brooq_schedule (name, topic, cron, last_error) VALUES ('{MARKUP}', 't', 'x', 'bad')")
-
-    page = api.get_page("/")
-
-    assert f"1 invalid schedule cannot enqueue jobs: {MARKUP}" in plain(page)
-    assert MARKUP not in page
 
 
 def test_workers_page_shows_all_topics_with_limits(engine: Engine, api: ApiClient) -> None:

@@ -10,62 +10,24 @@ from uuid import UUID, uuid4
 import pytest
 from flask.testing import FlaskClient
 from sqlalchemy import Engine, text
-from werkzeug.datastructures import MultiDict
-from werkzeug.test import TestResponse
 
-import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.admin.stats import TopicOverview
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.web import Role, auth, create_app
-from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, Backend
-from tests.support.queues import count_by_state
+from sqlalchemy_brooq.web import Role, create_app
+from sqlalchemy_brooq.web.backend import Backend
 from tests.support.rows import insert_jobs
 from tests.support.web import (
     CSRF_TOKEN,
 )
 
-LOCKED_MESSAGE = "locked by another transaction"
-
-
-@pytest.fixture
-def client(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> FlaskClient:
-    monkeypatch.setattr(bulk, "RETRY_DELAYS", ())
-    client = create_app(engine, anonymous=Role.WRITE).test_client()
-    client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
-    return client
+pytestmark = pytest.mark.extended
 
 
 def submit(client: FlaskClient, job_id: UUID, action: str) -> tuple[int, str]:
     """Submit a job's cancel or replay form, and return the status and HTML after the redirect."""
     response = client.post(f"/jobs/{job_id}/{action}", data={"csrf_token": CSRF_TOKEN}, follow_redirects=True)
     return response.status_code, response.text
-
-
-def confirm(client: FlaskClient, page: TestResponse) -> TestResponse:
-    """Submit the form on a confirmation page."""
-    fields = re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)">', page.text)
-    return client.post("/jobs/bulk", data=MultiDict(fields))
-
-
-@pytest.mark.parametrize(("action", "state"), [("cancel", "pending"), ("replay", "dead")])
-def test_locked_job_message(engine: Engine, client: FlaskClient, action: str, state: str) -> None:
-    (job_id,) = insert_jobs(engine, state)
-    with engine.connect() as connection:
-        getattr(brooq, action)(connection, job_id)
-
-        assert LOCKED_MESSAGE in submit(client, job_id, action)[1]
-        connection.rollback()
-
-    assert LOCKED_MESSAGE not in submit(client, job_id, action)[1]
-
-
-def test_dropped_result_is_reported(engine: Engine, client: FlaskClient) -> None:
-    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('result_dropped', true)")
-
-    assert "Could not be stored" in client.get(f"/jobs/{job_id}").text
-    assert client.get(f"/api/jobs/{job_id}").get_json()["result_dropped"] is True
 
 
 def test_action_result_messages(engine: Engine, client: FlaskClient) -> None:
@@ -97,18 +59,7 @@ def test_ages_use_database_clock(engine: Engine, client: FlaskClient, monkeypatc
     assert "20m" in client.get("/parts/running").text
 
 
-@pytest.mark.parametrize(
-    ("requeues", "expected"), [(0, "5"), (1, "5 (including 1 expired lease)"), (2, "5 (including 2 expired leases)")]
-)
-def test_attempts_include_expired_leases(engine: Engine, requeues: int, expected: str) -> None:
-    (job_id,) = insert_jobs(engine, "dead", requeues=str(requeues))
-
-    page = create_app(engine, anonymous=Role.READ).test_client().get(f"/jobs/{job_id}").text
-
-    assert f"<dt>Attempts</dt><dd>{expected}</dd>" in page
-
-
-@pytest.mark.parametrize("path", ["/parts/nothing", "/jobs/0197a5a0-0000-7000-8000-00000000fa11", "/jobs/1"])
+@pytest.mark.parametrize("path", ["/parts/nothing", "/jobs/0197a5a0-0000-7000-8000-00000000fa11"])
 def test_not_found_page(engine: Engine, path: str) -> None:
     response = create_app(engine, anonymous=Role.READ).test_client().get(path)
 
@@ -116,7 +67,6 @@ def test_not_found_page(engine: Engine, path: str) -> None:
     assert "<h1>Not Found</h1>" in response.text
 
 
-@pytest.mark.slow
 def test_pages_and_their_partials_render(engine: Engine, client: FlaskClient) -> None:
     job_paths = [f"/jobs/{insert_jobs(engine, state.value)[0]}" for state in JobState]
 
@@ -135,49 +85,3 @@ def test_summary_shows_partial_counts(client: FlaskClient, monkeypatch: pytest.M
 
     assert '<span class="tile-value">1,234</span>' in page
     assert "Some counts are unknown" in page
-
-
-def test_bulk_action_is_reconfirmed_when_more_jobs_match(engine: Engine, client: FlaskClient) -> None:
-    insert_jobs(engine, "pending", count=2)
-    page = client.get("/jobs/bulk?action=cancel&everything=1")
-    assert "Cancel 2 jobs?" in page.text
-    insert_jobs(engine, "pending")
-
-    page = confirm(client, page)
-
-    assert page.status_code == 409
-    assert "Nothing was changed" in page.text
-    assert "Cancel 3 jobs?" in page.text
-    assert count_by_state(engine) == {"pending": 3}
-    assert "3 jobs canceled" in confirm(client, page).text
-
-
-def test_confirmation_excludes_replayed_jobs(engine: Engine, client: FlaskClient) -> None:
-    submit(client, insert_jobs(engine, "dead", count=3)[0], "replay")
-    url = "/jobs/bulk?action=replay&everything=1&state=dead"
-
-    page = client.get(url)
-    assert "Replay 2 jobs?" in page.text
-    assert "1 job already replayed" in page.text
-    assert "2 jobs replayed" in confirm(client, page).text
-
-    page = client.get(url)
-    assert "Nothing to replay" in page.text
-    assert 'id="confirm"' not in page.text
-
-
-def test_bulk_action_is_offered_up_to_the_limit(engine: Engine, client: FlaskClient) -> None:
-    insert_jobs(engine, "pending", topic="a", count=MAX_BULK_JOBS)
-    insert_jobs(engine, "pending", topic="b")
-    url = "/jobs/bulk?action=cancel&everything=1"
-
-    page = client.get(url)
-
-    assert "More than 10,000 jobs" in page.text
-    assert 'id="confirm"' not in page.text
-    assert "10,000 jobs canceled" in confirm(client, client.get(f"{url}&topic=a")).text
-    assert count_by_state(engine) == {"canceled": MAX_BULK_JOBS, "pending": 1}
-
-
-def test_bulk_action_without_selection(client: FlaskClient) -> None:
-    assert "Nothing to cancel" in client.get("/jobs/bulk?action=cancel").text

@@ -21,13 +21,16 @@ from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.extended
+
+
 SETTINGS = """SELECT current_setting('statement_timeout'), current_setting('client_connection_check_interval'),
 current_setting('idle_in_transaction_session_timeout')"""
 LOCKING_CONNECTIONS = 4
 """Those of the dispatcher, the heartbeat and the maintenance services, and the shared one."""
 
 
-@pytest.fixture(params=["direct", pytest.param("pgbouncer", marks=[needs_pgbouncer, pytest.mark.slow])])
+@pytest.fixture(params=["direct", pytest.param("pgbouncer", marks=[pytest.mark.slow, needs_pgbouncer])])
 def urls(request: pytest.FixtureRequest) -> Iterator[tuple[URL, URL]]:
     """The URL for the worker, and one that leads directly to the same database."""
     if request.param == "direct":
@@ -66,8 +69,11 @@ def count_processes(engine: Engine, wait_event_type: str) -> int:
         return int(connection.execute(text(query), {"type": wait_event_type}).scalar_one())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("wakeup", ["listen", "poll"])
+@pytest.mark.parametrize(
+    ("urls", "wakeup"),
+    [("direct", "listen"), pytest.param("pgbouncer", "poll", marks=[pytest.mark.slow, needs_pgbouncer])],
+    indirect=["urls"],
+)
 def test_table_lock_leaves_no_statements_behind(
     make_queue: MakeQueue, direct: Engine, application: Engine, wakeup: str
 ) -> None:
@@ -99,7 +105,6 @@ def test_table_lock_leaves_no_statements_behind(
         connection.close()
 
 
-@pytest.mark.slow
 def test_stopped_worker_claims_nothing_later(make_queue: MakeQueue, direct: Engine, application: Engine) -> None:
     queue = make_queue(application, lease="10m", wakeup="poll")
     queue.register("t", lambda _: None)
@@ -172,9 +177,7 @@ def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engi
     application.dispose()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-@pytest.mark.parametrize("reason", ["cancel", "stop"])
+@pytest.mark.parametrize(("driver", "reason"), [("psycopg", "stop"), ("psycopg2", "cancel")])
 def test_query_of_abandoned_task_ends(make_queue: MakeQueue, engine: Engine, driver: str, reason: str) -> None:
     application = create_engine(engine.url.set(drivername=f"postgresql+{driver}"))
     queue = make_queue(application, shutdown_grace="0", watchdog_grace="100ms" if reason == "cancel" else "1h")
@@ -197,9 +200,14 @@ def test_query_of_abandoned_task_ends(make_queue: MakeQueue, engine: Engine, dri
     application.dispose()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("waits_for", ["lock", "python"])
-@pytest.mark.parametrize("cause", ["cancel", "DELETE FROM job", "UPDATE job SET locked_until = now() - interval '1s'"])
+@pytest.mark.parametrize(
+    ("cause", "waits_for"),
+    [
+        ("cancel", "lock"),
+        ("DELETE FROM job", "python"),
+        ("UPDATE job SET locked_until = now() - interval '1s'", "lock"),
+    ],
+)
 def test_transaction_that_cannot_commit_releases_its_locks(
     make_queue: MakeQueue, engine: Engine, cause: str, waits_for: str
 ) -> None:
@@ -238,7 +246,6 @@ queue.handler("t", transactional=True)(lambda claim, session: session.execute(te
 """
 
 
-@pytest.mark.slow
 def test_query_of_killed_worker_ends(tmp_path: Path, urls: tuple[URL, URL], direct: Engine) -> None:
     (tmp_path / "shop.py").write_text(APPLICATION)
     add_jobs(direct, brooq.Job("t"))

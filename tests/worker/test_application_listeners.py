@@ -17,6 +17,8 @@ from tests.support.commands import RunningWorker
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually, job_row
 
+pytestmark = pytest.mark.extended
+
 
 class StorageError(Exception):
     pass
@@ -33,7 +35,6 @@ def translating_engine(request: pytest.FixtureRequest, engine: Engine) -> Engine
     return engine
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("error", ["context.original_exception", "RuntimeError"])
 def test_worker_waits_for_the_database(tmp_path: Path, error: str) -> None:
     listener = f"@sa.event.listens_for(sa.Engine, 'handle_error')\ndef translate(context):\n    raise {error}\n"

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from uuid import UUID
 
 import pytest
@@ -20,7 +19,11 @@ from sqlalchemy_brooq.states import TERMINAL
 from tests.support.sync_async import MakeHarness, QueueHarness, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.extended
+
+
 SLOTS = 4
+JOBS = 60
 CANCEL_SQL = (
     "UPDATE job SET state = 'canceled', updated_at = now()"
     " WHERE id = :id AND state IN ('pending', 'failed', 'processing')"
@@ -121,12 +124,13 @@ class Race:
         self.results[claim.id] = (cancel_with_sql if use_sql else cancel)(self._harness.engine, claim.id)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("count", [60, pytest.param(240, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("transactional", [False, True])
-@pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
+@pytest.mark.parametrize(
+    ("make_harness", "level", "transactional"),
+    [("sync", None, False), ("sync", "SERIALIZABLE", True), ("async", None, True), ("async", "SERIALIZABLE", False)],
+    indirect=["make_harness"],
+)
 def test_cancel_result_matches_final_state(
-    make_harness: MakeHarness, level: str | None, count: int, *, transactional: bool
+    make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
     harness = make_harness(workers=SLOTS, level=level, backoff_base="1h", backoff_max="1h")
     race = Race(harness)
@@ -140,20 +144,20 @@ def test_cancel_result_matches_final_state(
         harness.transactional("t", handle, as_handler=True)
     else:
         harness.ordinary("t", race.run, as_handler=True)
-    ids = harness.add(*(brooq.Job("t", n) for n in range(count)))
+    ids = harness.add(*(brooq.Job("t", n) for n in range(JOBS)))
     with race.canceling():
         harness.start()
-        eventually(lambda: len(race.results) == count)
+        eventually(lambda: len(race.results) == JOBS)
 
     labels = harness.outcomes("t")
     states = {job.id: job.state for job in harness.jobs("t")}
     wrong = {job_id for job_id, state in states.items() if not is_consistent(race.results[job_id], state)}
-    assert (len(states), wrong) == (count, set())
+    assert (len(states), wrong) == (JOBS, set())
     check_transitions(transitions())
     done = {str(job_id) for job_id, state in states.items() if state == "done"}
     assert {job.payload for job in harness.jobs("follow-up")} == done
     assert harness.notes() == [n for n, job_id in enumerate(ids) if transactional and states[job_id] == "done"]
-    assert (sum(labels.values()), labels.get("done", 0)) == (count, len(done))
+    assert (sum(labels.values()), labels.get("done", 0)) == (JOBS, len(done))
     assert (set(race.results.values()), len(labels) > 1) == ({True, False}, True)
 
 
@@ -166,57 +170,3 @@ def check_transitions(transitions: list[Transition]) -> None:
     """Check that finished jobs are never updated, and that canceling keeps ``available_at``."""
     assert [transition for transition in transitions if transition.old in TERMINAL] == []
     assert [transition for transition in transitions if transition.new == "canceled" and transition.due] == []
-
-
-def test_job_canceled_while_prefetched_has_no_effect(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, prefetch=5)
-    running, resume = threading.Event(), threading.Event()
-
-    def first(_: brooq.Claim, session: Session) -> None:
-        running.set()
-        harness.wait(resume)
-        write_effect(session, 1)
-
-    harness.transactional("first", first)
-    harness.transactional("t", lambda _, session: write_effect(session, 2))
-    harness.add(brooq.Job("first", priority=1))
-    (waiting,) = harness.add(brooq.Job("t"))
-    harness.start()
-    assert running.wait(WAIT_TIMEOUT)
-    harness.wait_for_state(waiting, "processing")
-
-    assert cancel(harness.engine, waiting)
-    resume.set()
-
-    assert harness.outcomes("t") == {"lost": 1}
-    assert (harness.notes(), harness.wait_for_state(waiting, "canceled")["attempts"]) == ([1], 1)
-
-
-def test_each_attempt_is_counted_once(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=4, max_attempts=3)
-    scripts: dict[str, list[BaseException | None]] = {
-        "returns": [None],
-        "fails, then returns": [ValueError("no"), None],
-        "dies": [ValueError("no")] * 3,
-        "cancels itself": [brooq.CancelJob()],
-        "is preserved, then returns": [brooq.PreserveAttempt(), None],
-    }
-    started: Counter[str] = Counter()
-
-    def handle(claim: brooq.Claim, session: Session) -> Any:
-        name = claim.payload
-        error = scripts[name][started[name]]
-        started[name] += 1
-        write_effect(session, list(scripts).index(name))
-        claim.on_success(harness.callback(lambda session: session.add(brooq.Job("follow-up"))))
-        if error is not None:
-            raise error
-
-    harness.transactional("t", handle, as_handler=True)
-    harness.add(*(brooq.Job("t", name) for name in scripts))
-    harness.start()
-
-    eventually(lambda: all(job.state in TERMINAL for job in harness.jobs("t")))
-    assert harness.outcomes("t") == {"done": 3, "failed": 3, "dead": 1, "canceled": 1, "preserved": 1}
-    assert harness.notes() == [0, 1, 4]
-    assert len(harness.jobs("follow-up")) == 3

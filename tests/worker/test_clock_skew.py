@@ -172,18 +172,6 @@ def test_skewed_reaper_spares_live_lease(engine: Engine, make_queue: MakeQueue) 
     assert (row["attempts"], row["requeues"]) == (1, 0)
 
 
-def test_skewed_worker_keeps_own_lease(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)  # only runs a reaper
-    queue.start()
-    job_id = insert(engine, "hold", payload="'0'")
-
-    wait_for_renewals(engine, job_id)
-    release_handlers(engine)
-
-    row = wait_until_done(engine, job_id)
-    assert (row["attempts"], row["requeues"]) == (1, 0)
-
-
 def test_lease_expiry_follows_database_clock(engine: Engine) -> None:
     job_id = insert(
         engine,

@@ -1,7 +1,9 @@
-"""Features that meet in one job or topic, as listed in ``docs/explanation/combinations.md``."""
+"""Features that meet in one job or topic. Most are listed in ``docs/explanation/combinations.md``."""
 
 from __future__ import annotations
 
+import threading
+import time
 from collections.abc import Callable
 from typing import Any, Final
 from uuid import UUID
@@ -11,12 +13,15 @@ from sqlalchemy import Column, Engine, Integer, MetaData, Table, func, select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
 from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, retry_jobs
+from sqlalchemy_brooq.worker.services.leases import Watchdog
+from tests.support.attempts import raiser
 from tests.support.catalogs import run_sql
-from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
-from tests.support.waiting import eventually, job_row
+from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, transactions_on
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 
 ITEM: Final = Table("item", MetaData(), Column("id", Integer, primary_key=True), Column("visits", Integer))
 
@@ -261,3 +266,53 @@ def test_keyed_job_starts_when_a_cancel_is_rolled_back(
         connection.execute(select(func.pg_sleep(1)))  # for the worker to find the job locked, and pass over it
         connection.rollback()
     eventually(lambda: job_row(engine, job_id)["state"] == "done", timeout=10)
+
+
+@pytest.mark.parametrize("first", ["watchdog", "free slot"])
+def test_prefetched_job_expires_but_running_job_does_not(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, first: str
+) -> None:
+    queue, finish = make_queue(engine, workers=1, prefetch=1), threading.Event()
+    started = []
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> None:
+        started.append(claim.id)
+        finish.wait(WAIT_TIMEOUT)
+        claim.check()
+
+    queue.start()
+    running, waiting = add_jobs(engine, brooq.Job("t", expires="4s", priority=1), brooq.Job("t", expires="4s"))
+    eventually(lambda: count_by_state(engine) == {"processing": 2})
+    if first == "free slot":
+        with monkeypatch.context() as patch:
+            patch.setattr(Watchdog, "run_once", lambda _: 0.05)
+            eventually(lambda: job_row(engine, waiting)["expires_at"].timestamp() < time.time())
+            finish.set()
+            eventually(lambda: job_row(engine, running)["state"] == "done")
+    eventually(lambda: job_row(engine, waiting)["state"] != "processing")
+    finish.set()
+
+    eventually(lambda: job_row(engine, running)["state"] == "done")
+    row = job_row(engine, waiting)
+    assert (row["state"], row["attempts"], "expired" in row["last_error"], started) == ("canceled", 0, True, [running])
+
+
+def test_paused_limited_and_blocked_jobs_expire(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.handler("paused")(lambda _: None)
+    queue.handler("fifo", fifo=True)(raiser(brooq.Snooze("1d")))
+    brooq.pause(session, "paused")
+    head = brooq.Job("fifo", concurrency_key="k")
+    brooq.enqueue(session, head)
+    blocked = brooq.Job("t", depends_on=[head], expires="1h")
+    waiting = [blocked, brooq.Job("paused", expires="1h"), brooq.Job("fifo", concurrency_key="k", expires="1h")]
+    child = brooq.Job("t", depends_on=[blocked])
+    session.add_all([*waiting, child])
+    testing.drain(session, queue)
+
+    testing.advance(session, "1h")
+    testing.drain(session, queue)
+
+    assert {(job.state, job.attempts, "expired" in str(job.last_error)) for job in waiting} == {("canceled", 0, True)}
+    assert (head.state, child.state) == ("pending", "canceled")

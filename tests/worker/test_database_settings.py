@@ -18,6 +18,8 @@ from tests.support.queues import MakeQueue, add_jobs, count_by_state
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually, job_row
 
+pytestmark = pytest.mark.extended
+
 
 def test_connect_listener_may_change_settings(make_harness: MakeHarness) -> None:
     harness, zones = make_harness(), []
@@ -49,7 +51,6 @@ def unusual_url(request: pytest.FixtureRequest, admin: Admin, server_url: URL) -
         yield url
 
 
-@pytest.mark.slow
 def test_unusual_date_style_and_encoding_are_supported(unusual_url: URL, make_queue: MakeQueue) -> None:
     assert invoke("migrate", url=unusual_url).code == 0
     engine = create_engine(unusual_url.update_query_dict({"client_encoding": "utf8"}))
@@ -67,9 +68,7 @@ def test_unusual_date_style_and_encoding_are_supported(unusual_url: URL, make_qu
         assert result.code == 0, result
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("client_encoding", ["latin1", "utf8"])
-@pytest.mark.parametrize("transactional", [False, True])
+@pytest.mark.parametrize(("client_encoding", "transactional"), [("latin1", False), ("utf8", False), ("utf8", True)])
 def test_text_that_the_encoding_lacks_does_not_change_an_outcome(
     admin: Admin, server_url: URL, make_queue: MakeQueue, client_encoding: str, *, transactional: bool
 ) -> None:

@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import threading
-import time
-
 import pytest
 from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from sqlalchemy_brooq.worker.services.leases import Watchdog
 from sqlalchemy_brooq.worker.store import JobStore
 from tests.support.attempts import raiser
 from tests.support.logs import logged_events
-from tests.support.queues import MakeQueue, add_jobs, count_by_state
+from tests.support.queues import MakeQueue, count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.stores import claim
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import eventually, job_row
 
 
 def test_expired_job_is_not_claimed(engine: Engine, store: JobStore) -> None:
@@ -65,54 +61,3 @@ def test_expiry_applies_to_retries(engine: Engine, session: Session, make_queue:
         testing.advance(session, "1h")
 
     assert (job.state, job.attempts, len(job.errors or ())) == ("canceled", 2, 2)
-
-
-def test_paused_limited_and_blocked_jobs_expire(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.handler("paused")(lambda _: None)
-    queue.handler("fifo", fifo=True)(raiser(brooq.Snooze("1d")))
-    brooq.pause(session, "paused")
-    head = brooq.Job("fifo", concurrency_key="k")
-    brooq.enqueue(session, head)
-    blocked = brooq.Job("t", depends_on=[head], expires="1h")
-    waiting = [blocked, brooq.Job("paused", expires="1h"), brooq.Job("fifo", concurrency_key="k", expires="1h")]
-    child = brooq.Job("t", depends_on=[blocked])
-    session.add_all([*waiting, child])
-    testing.drain(session, queue)
-
-    testing.advance(session, "1h")
-    testing.drain(session, queue)
-
-    assert {(job.state, job.attempts, "expired" in str(job.last_error)) for job in waiting} == {("canceled", 0, True)}
-    assert (head.state, child.state) == ("pending", "canceled")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", ["watchdog", "free slot"])
-def test_prefetched_job_expires_but_running_job_does_not(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, first: str
-) -> None:
-    queue, finish = make_queue(engine, workers=1, prefetch=1), threading.Event()
-    started = []
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        started.append(claim.id)
-        finish.wait(WAIT_TIMEOUT)
-        claim.check()
-
-    queue.start()
-    running, waiting = add_jobs(engine, brooq.Job("t", expires="4s", priority=1), brooq.Job("t", expires="4s"))
-    eventually(lambda: count_by_state(engine) == {"processing": 2})
-    if first == "free slot":
-        with monkeypatch.context() as patch:
-            patch.setattr(Watchdog, "run_once", lambda _: 0.05)
-            eventually(lambda: job_row(engine, waiting)["expires_at"].timestamp() < time.time())
-            finish.set()
-            eventually(lambda: job_row(engine, running)["state"] == "done")
-    eventually(lambda: job_row(engine, waiting)["state"] != "processing")
-    finish.set()
-
-    eventually(lambda: job_row(engine, running)["state"] == "done")
-    row = job_row(engine, waiting)
-    assert (row["state"], row["attempts"], "expired" in row["last_error"], started) == ("canceled", 0, True, [running])

@@ -235,10 +235,9 @@ def test_worker_survives_failover_under_load(cluster: Cluster, engine: Engine, k
     assert count(engine, "SELECT sum(requeues) FROM job") == 0
 
 
-@sync_and_async
-def test_replicated_jobs_and_claims_survive_failover(cluster: Cluster, engine: Engine, kind: str) -> None:
+def test_replicated_jobs_and_claims_survive_failover(cluster: Cluster, engine: Engine) -> None:
     """The original worker settles its running job on the new primary."""
-    with FailoverHarness(kind, engine, cluster.url) as harness:
+    with FailoverHarness("sync", engine, cluster.url) as harness:
         (running,) = harness.add(brooq.Job("held"))
         eventually(lambda: count(engine, HELD) == 1)
         waiting = harness.add(*(brooq.Job("outside", delay="1s") for _ in range(50)))

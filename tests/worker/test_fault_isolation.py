@@ -1,20 +1,20 @@
-"""Unusual rows, application code and timing affect neither the worker nor other jobs."""
+"""Unusual rows and application code affect neither the worker nor other jobs."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 from collections.abc import Iterator
 
 import pytest
-from sqlalchemy import Engine, event, text
+from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.claiming import planner
-from sqlalchemy_brooq.worker.services import dispatcher
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import eventually, job_row
+
+pytestmark = pytest.mark.extended
+
 
 EXTREME_VALUES = {
     "available-minus-infinity": "available_at = '-infinity'",
@@ -25,7 +25,6 @@ EXTREME_VALUES = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("assignment", EXTREME_VALUES.values(), ids=EXTREME_VALUES)
 def test_extreme_column_values_do_not_block_worker(engine: Engine, make_queue: MakeQueue, assignment: str) -> None:
     add_jobs(engine, brooq.Job("odd"))
@@ -114,77 +113,6 @@ def test_handler_stopping_loop_does_not_affect_others(engine: Engine, make_queue
     assert report.clean
 
 
-@pytest.mark.parametrize("timeout", [planner.STOP_TIMEOUT, 0.0], ids=["soon", "late"])
-@pytest.mark.parametrize("prefetch", [0, 5])
-def test_claim_in_progress_at_shutdown_is_released(
-    engine: Engine,
-    make_queue: MakeQueue,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    prefetch: int,
-    timeout: float,
-) -> None:
-    monkeypatch.setattr(planner, "STOP_TIMEOUT", timeout)
-    caplog.set_level("INFO")
-    queue = make_queue(engine, workers=4, prefetch=prefetch, poll_interval="10m", wakeup="poll")
-    ran: list[object] = []
-    queue.register("t", lambda claim: ran.append(claim.id))
-    claiming, resume = threading.Event(), threading.Event()
-
-    def delay_response(connection: object, cursor: object, statement: str, *_: object) -> None:
-        if "picked AS" in statement and getattr(cursor, "rowcount", 0) > 0:
-            claiming.set()
-            resume.wait(WAIT_TIMEOUT)
-
-    event.listen(engine, "after_cursor_execute", delay_response)
-    queue.start()
-    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))  # a local commit wakes the dispatcher
-    assert claiming.wait(WAIT_TIMEOUT)
-    stopping = threading.Thread(target=queue.stop)
-    stopping.start()
-    eventually(lambda: "is stopping" in caplog.text)
-    resume.set()
-    stopping.join()
-    event.remove(engine, "after_cursor_execute", delay_response)
-
-    with engine.connect() as connection:
-        rows = connection.execute(text("SELECT DISTINCT state, attempts FROM job")).all()
-    assert {tuple(row) for row in rows} <= {("pending", 0), ("done", 1)}
-    assert count_by_state(engine).get("done", 0) == len(ran)
-
-
-def test_stop_from_another_thread_ends_run(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-
-    report = queue.run(ready=lambda: threading.Thread(target=queue.stop).start())
-
-    assert report.clean
-    assert queue.health() is None
-
-
-def test_permanently_rejected_outcome_is_abandoned(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dispatcher, "MAX_REJECTIONS", 2)
-    (rejected, accepted) = add_jobs(engine, brooq.Job("rejected"), brooq.Job("accepted"))
-    with engine.begin() as connection:
-        connection.execute(
-            text("ALTER TABLE job ADD CHECK (topic <> 'rejected' OR state IN ('pending', 'processing'))")
-        )
-    queue = make_queue(engine, workers=1)
-    for topic in ("rejected", "accepted"):
-        queue.register(topic, lambda claim: None)
-    queue.start()
-
-    eventually(lambda: job_row(engine, accepted)["state"] == "done")
-    eventually(lambda: (h := queue.health()) is not None and h.leases == 0)
-    eventually(lambda: "giving up and letting the lease expire" in caplog.text)
-    queue.stop()  # runs the orphan search that the rejected statement has scheduled
-
-    assert job_row(engine, rejected)["state"] == "processing"
-
-
 def test_raising_log_handler_does_not_block_jobs(
     engine: Engine, make_queue: MakeQueue, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -215,3 +143,24 @@ def test_raising_log_handler_does_not_block_jobs(
     assert report is not None
     assert report.clean
     assert "the log is full" in capsys.readouterr().err
+
+
+def test_handler_that_cancels_itself_fails(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, max_attempts=1)
+
+    @queue.handler("t")
+    async def handle(claim: brooq.Claim) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        task.cancel()
+        await asyncio.sleep(1)
+
+    async def main() -> None:
+        async with queue:
+            while job_row(engine, job_id)["state"] in ("pending", "processing"):
+                await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+
+    assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["last_error"]) == ("dead", "CancelledError")

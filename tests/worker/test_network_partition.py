@@ -23,6 +23,9 @@ from tests.support.programs import Program, program
 from tests.support.queues import create_probe_table
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.slow
+
+
 #: The handlers and the test signal each other through files in a shared directory.
 WORKER_SCRIPT: Final = """
 import asyncio, logging, sys, time
@@ -153,7 +156,6 @@ def exits_cleanly(worker: Program) -> bool:
     return worker.wait(WAIT_TIMEOUT) == 0
 
 
-@pytest.mark.slow
 def test_partition_longer_than_lease_loses_and_duplicates_nothing(network: Network, deployment: Deployment) -> None:
     first, second = network.hosts
     with ExitStack() as workers:

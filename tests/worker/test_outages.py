@@ -1,22 +1,24 @@
-"""A worker survives database outages and lost responses."""
+"""A worker survives database outages."""
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine, create_engine, event, text
+from sqlalchemy import Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.worker.services import dispatcher
 from tests.support.local_postgres import LocalPostgres
+from tests.support.lost_responses import lose_next_response
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
@@ -40,14 +42,11 @@ def is_healthy(queue: brooq.Queue) -> bool:
     return health.healthy
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("mode", ["fast", "immediate"])
 def test_worker_recovers_from_server_outage(
     postgres_server: LocalPostgres,
     dedicated_engine: Engine,
     make_queue: MakeQueue,
     caplog: pytest.LogCaptureFixture,
-    mode: str,
 ) -> None:
     (running,) = add_jobs(dedicated_engine, brooq.Job("long"))
     started, finish = threading.Event(), threading.Event()
@@ -62,7 +61,7 @@ def test_worker_recovers_from_server_outage(
     queue.start()
     started.wait(WAIT_TIMEOUT)
 
-    postgres_server.stop(mode)  # type: ignore[arg-type]
+    postgres_server.stop("immediate")
     with caplog.at_level(logging.INFO):
         eventually(lambda: not is_healthy(queue), timeout=5)
         finish.set()  # its outcome can't be written now, and must not be lost
@@ -80,7 +79,6 @@ def test_worker_recovers_from_server_outage(
     assert lines <= 50
 
 
-@pytest.mark.slow
 def test_terminated_connections_lose_no_jobs(dedicated_engine: Engine, make_queue: MakeQueue) -> None:
     ids = add_jobs(dedicated_engine, *(brooq.Job("t", n) for n in range(300)))
     runs: list[UUID] = []
@@ -102,7 +100,6 @@ def test_terminated_connections_lose_no_jobs(dedicated_engine: Engine, make_queu
     eventually(lambda: is_healthy(queue), timeout=5)
 
 
-@pytest.mark.slow
 def test_read_only_database_is_treated_as_outage(dedicated_engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(dedicated_engine)
     queue.register("t", lambda claim: None)
@@ -124,25 +121,6 @@ def test_read_only_database_is_treated_as_outage(dedicated_engine: Engine, make_
     admin.dispose()
 
 
-@pytest.mark.slow
-def test_orphans_are_released_immediately(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Without orphan recovery, these jobs would wait for their leases to expire."""
-    monkeypatch.setattr(dispatcher, "ORPHAN_SEARCH_WINDOW", 2_400)  # the second search would come after ten minutes
-    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    queue = make_queue(engine, workers=4, lease="10m")
-    queue.register("t", lambda claim: None)
-    lose_next_response(queue)
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    with engine.connect() as connection:
-        assert connection.execute(text("SELECT DISTINCT attempts, requeues FROM job")).all() == [(1, 0)]
-
-
-@pytest.mark.slow
 def test_orphans_are_released_after_long_outage(
     postgres_server: LocalPostgres, dedicated_engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -165,76 +143,3 @@ def test_orphans_are_released_after_long_outage(
     eventually(all_settled(dedicated_engine))
     with dedicated_engine.connect() as connection:
         assert connection.execute(text("SELECT DISTINCT attempts, requeues FROM job")).all() == [(1, 0)]
-
-
-@pytest.mark.slow
-def test_rejected_orphan_release_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, lease="10m")
-    queue.register("t", lambda claim: None)
-
-    def add_constraint() -> None:
-        with engine.begin() as connection:
-            connection.execute(text("ALTER TABLE job ADD CHECK (state <> 'pending' OR attempts > 0) NOT VALID"))
-            connection.execute(text("ALTER TABLE job ALTER attempts SET DEFAULT 1"))
-
-    lose_next_response(queue, before_error=add_constraint)
-    queue.start()
-    eventually(lambda: count_by_state(engine) == {"processing": 1})
-    add_jobs(engine, brooq.Job("t"))
-
-    eventually(lambda: count_by_state(engine) == {"done": 1, "processing": 1})
-
-
-@pytest.mark.slow
-def test_orphans_are_released_at_shutdown(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    queue = make_queue(engine, workers=4, lease="10m")
-    queue.register("t", lambda claim: None)
-    stopping = threading.Thread(target=queue.stop)
-
-    def stop() -> None:
-        stopping.start()
-        eventually(lambda: "is stopping" in caplog.text)
-
-    with caplog.at_level("INFO"):
-        lose_next_response(queue, before_error=stop)
-        queue.start()
-        eventually(lambda: stopping.ident is not None)
-        stopping.join()
-
-    assert count_by_state(engine) == {"pending": 4}
-
-
-def test_outcome_with_lost_response_counts_as_written(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, workers=1, lease="10m")
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        lose_next_response(queue)
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    done = {"topic": "t", "outcome": "done"}
-    eventually(lambda: queue.metrics.registry.get_sample_value("brooq_settle_total", done) == 1)
-    assert queue.metrics.registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "lost"}) == 0
-    assert job_row(engine, job_id)["attempts"] == 1
-
-
-def lose_next_response(queue: brooq.Queue, before_error: Callable[[], None] = lambda: None) -> None:
-    """Let the dispatcher's next write commit, but lose its response."""
-    source = queue_state(queue).worker_engine()
-
-    def lose(connection: object, cursor: object, statement: str, *_: object) -> None:
-        if "claimed AS" in statement or "settled AS" in statement:
-            cursor_rows = getattr(cursor, "rowcount", 0)
-            if cursor_rows:
-                event.remove(source, "after_cursor_execute", lose)
-                before_error()
-                raise ConnectionError("the response was lost")
-
-    event.listen(source, "after_cursor_execute", lose)

@@ -14,6 +14,9 @@ from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import add_jobs, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.slow
+
+
 APPLICATION = """
 import sqlalchemy_brooq as brooq
 
@@ -51,7 +54,6 @@ def rotate_password(engine: Engine) -> None:
     execute(engine, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("prefix", ["", "async "], ids=["sync", "async"])
 def test_rotated_password_is_read_from_its_file(tmp_path: Path, admin_engine: Engine, prefix: str) -> None:
     (tmp_path / "shop.py").write_text(APPLICATION.format(prefix=prefix))
@@ -70,7 +72,6 @@ def test_rotated_password_is_read_from_its_file(tmp_path: Path, admin_engine: En
         assert worker.end() == 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--processes=2"]], ids=["standalone", "supervised"])
 def test_worker_exits_if_its_login_stays_rejected(tmp_path: Path, admin_engine: Engine, options: list[str]) -> None:
     (tmp_path / "shop.py").write_text(APPLICATION.format(prefix=""))

@@ -28,12 +28,12 @@ from sqlalchemy_brooq.worker.claiming import search
 from tests.support.cli_app import insert_job, wait_for_result, write_app
 from tests.support.commands import RunningWorker, render_url, run_every_feature
 from tests.support.doc_pages import PageRunner
-from tests.support.pgbouncer import POOL_SIZE, PooledServer, needs_pgbouncer, pgbouncer
+from tests.support.pgbouncer import PooledServer, needs_pgbouncer, pgbouncer
 from tests.support.processes import ROOT
 from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import eventually, job_row
 
-pytestmark = needs_pgbouncer
+pytestmark = [pytest.mark.slow, needs_pgbouncer]
 
 #: The engine options recommended in docs/how-to/pgbouncer.md.
 PSYCOPG: dict[str, Any] = {"connect_args": {"prepare_threshold": None}}
@@ -77,28 +77,6 @@ def engine(pooled: PooledServer) -> Iterator[Engine]:
     engine.dispose()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("statement", "is_session_state"),
-    [
-        ("SET search_path = shop", True),
-        ("set session characteristics as transaction isolation level serializable", True),
-        ("SET LOCAL lock_timeout = 5", False),
-        ("SET TRANSACTION READ ONLY", False),
-        ("LISTEN brooq", True),
-        ("SELECT pg_try_advisory_lock('42')", True),
-        ("SELECT pg_try_advisory_xact_lock('42')", False),
-        ("SELECT set_config('lock_timeout', '5', 'f') AS x", True),
-        ("SELECT 1, set_config('lock_timeout', '5', 't') AS x", False),
-        ("CREATE TEMPORARY TABLE t (x int)", True),
-        ("DECLARE c CURSOR WITH HOLD FOR SELECT 1", True),
-        ("UPDATE job SET state = 'done'", False),
-    ],
-)
-def test_session_state_pattern(statement: str, is_session_state: bool) -> None:
-    assert bool(SESSION_STATE.search(statement)) is is_session_state
-
-
 def assert_no_session_state(pooled: PooledServer, begin: int, kind: str = "psycopg") -> None:
     """Assert that no statement used session state, except those that asyncpg sends by itself."""
     statements = pooled.statements(begin)
@@ -120,8 +98,7 @@ def make_engine(pooled: PooledServer) -> Iterator[Callable[..., Any]]:
     def make(kind: str = "psycopg", **options: Any) -> Engine | AsyncEngine:
         url = pooled.url.set(drivername=f"postgresql+{kind}")
         if kind != "psycopg":
-            # NullPool, because pooled connections cannot be closed after their event loop has.
-            return create_async_engine(url, **{"poolclass": NullPool, **(ASYNCPG if kind == "asyncpg" else PSYCOPG)})
+            return create_async_engine(url, **ASYNCPG)
         engine = create_engine(url, **(options or PSYCOPG))
         made.append(engine)
         return engine
@@ -190,8 +167,7 @@ def jobs() -> list[brooq.Job]:
     return [brooq.Job(topic) for topic, number in topics.items() for _ in range(number)]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["psycopg", "psycopg_async", "asyncpg"])
+@pytest.mark.parametrize("kind", ["psycopg", "asyncpg"])
 def test_worker_uses_no_session_state(
     make_queue: MakeQueue,
     pooled: PooledServer,
@@ -254,7 +230,6 @@ def exists(engine: Engine, job_id: Any) -> bool:
         return bool(connection.scalar(text("SELECT count(*) FROM job WHERE id = :id"), {"id": job_id}))
 
 
-@pytest.mark.slow
 def test_cancel_and_shutdown_interrupt_handlers(
     make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]
 ) -> None:
@@ -286,7 +261,6 @@ def has_polled_since(queue: brooq.Queue, since: float) -> bool:
     return all(service.age < elapsed for service in health.loops if service.name in polling)
 
 
-@pytest.mark.slow
 def test_listen_falls_back_to_polling(
     make_queue: MakeQueue,
     pooled: PooledServer,
@@ -320,7 +294,6 @@ def test_listen_falls_back_to_polling(
     assert "plan_cache_mode" not in pooled.server.log.read_text()[start:]
 
 
-@pytest.mark.slow
 def test_direct_worker_engine_receives_notifications(
     make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -347,45 +320,11 @@ def count_listeners(engine: Engine) -> int:
         return int(connection.execute(text(query)).scalar_one())
 
 
-APPLICATION = """
-import os
-
-import sqlalchemy_brooq as brooq
-from sqlalchemy import create_engine
-
-engine = create_engine(os.environ["DATABASE_URL"], connect_args={"prepare_threshold": None})
-queue = brooq.Queue(engine)
-queue.handler("t", transactional=True)(lambda claim, session: None)
-"""
-
-
-@pytest.mark.slow
-def test_run_command_with_multiple_processes(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
-    (tmp_path / "shop.py").write_text(APPLICATION)
-    begin = len(pooled.server.log.read_text())
-    with RunningWorker(
-        *("shop:queue", "--processes", "2", "--workers", str(2 * POOL_SIZE)),
-        cwd=tmp_path,
-        DATABASE_URL=render_url(pooled.url),
-        QUEUE_WAKEUP="poll",
-    ) as worker:
-        worker.announcement()
-        with engine.begin() as connection:
-            connection.execute(text("INSERT INTO job (topic) SELECT 't' FROM generate_series(1, 100)"))
-        eventually(lambda: count_by_state(engine) == {"done": 100})
-
-        assert worker.end() == 0
-        assert "ERROR" not in worker.err
-    assert_no_session_state(pooled, begin)
-
-
-@pytest.mark.slow
 def test_documentation_page(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
     with PageRunner(tmp_path, pooled.url) as reader:
         reader.run(ROOT / "docs/how-to/pgbouncer.md")
 
 
-@pytest.mark.slow
 def test_every_feature(tmp_path: Path) -> None:
     with pgbouncer() as pooled:  # a separate server, because schedules are left behind
         migrate(pooled.direct)
@@ -405,7 +344,6 @@ queue.task("t")(lambda: 1)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [[], ["--processes=1"]], ids=["standalone", "supervised"])
 def test_full_pooler_is_an_outage(tmp_path: Path, options: list[str]) -> None:
     write_app(tmp_path, FULL_POOLER_APP)

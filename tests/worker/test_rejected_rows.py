@@ -8,10 +8,15 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker.services import dispatcher
 from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
 from tests.support.handlers import outlive_lease
+from tests.support.lost_responses import lose_next_response
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+pytestmark = pytest.mark.extended
+
 
 CONSTRAINT = "ALTER TABLE job ADD CONSTRAINT valid_payload CHECK (payload <> '\"bad\"') NOT VALID"
 TRIGGER = """
@@ -20,7 +25,6 @@ TRIGGER = """
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
 def test_rejected_claim_does_not_block_other_jobs(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, rule: str
@@ -41,7 +45,6 @@ def test_rejected_claim_does_not_block_other_jobs(
     assert (rejected[0]["event"], rejected[0]["job_id"]) == ("JobRejected", str(bad))
 
 
-@pytest.mark.slow
 def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(MAX_BATCH_SIZE + 1)), brooq.Job("t"))
     with engine.begin() as connection:
@@ -72,7 +75,6 @@ def test_rejected_requeue_does_not_block_other_jobs(engine: Engine, make_queue: 
     eventually(lambda: count_by_state(engine) == {"done": 3, "processing": 1})
 
 
-@pytest.mark.slow
 def test_rejected_job_runs_after_constraint_is_dropped(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,9 +93,7 @@ def test_rejected_job_runs_after_constraint_is_dropped(
     eventually(all_settled(engine))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
-def test_rejected_renewal_does_not_affect_other_leases(engine: Engine, make_queue: MakeQueue, rule: str) -> None:
+def test_rejected_renewal_does_not_affect_other_leases(engine: Engine, make_queue: MakeQueue) -> None:
     bad, good = add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))
     queue, lost = make_queue(engine, lease=SHORT_LEASE), threading.Event()
 
@@ -111,8 +111,48 @@ def test_rejected_renewal_does_not_affect_other_leases(engine: Engine, make_queu
     queue.start()
     eventually(lambda: count_by_state(engine) == {"processing": 2})
     with engine.begin() as connection:
-        connection.execute(text(rule))
+        connection.execute(text(TRIGGER))
 
     eventually(lambda: count_by_state(engine) == {"done": 1, "processing": 1})
     assert job_row(engine, good)["attempts"] == 1
     assert job_row(engine, bad)["state"] == "processing"
+
+
+def test_rejected_orphan_release_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
+    add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, lease="10m")
+    queue.register("t", lambda claim: None)
+
+    def add_constraint() -> None:
+        with engine.begin() as connection:
+            connection.execute(text("ALTER TABLE job ADD CHECK (state <> 'pending' OR attempts > 0) NOT VALID"))
+            connection.execute(text("ALTER TABLE job ALTER attempts SET DEFAULT 1"))
+
+    lose_next_response(queue, before_error=add_constraint)
+    queue.start()
+    eventually(lambda: count_by_state(engine) == {"processing": 1})
+    add_jobs(engine, brooq.Job("t"))
+
+    eventually(lambda: count_by_state(engine) == {"done": 1, "processing": 1})
+
+
+def test_permanently_rejected_outcome_is_abandoned(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "MAX_REJECTIONS", 2)
+    (rejected, accepted) = add_jobs(engine, brooq.Job("rejected"), brooq.Job("accepted"))
+    with engine.begin() as connection:
+        connection.execute(
+            text("ALTER TABLE job ADD CHECK (topic <> 'rejected' OR state IN ('pending', 'processing'))")
+        )
+    queue = make_queue(engine, workers=1)
+    for topic in ("rejected", "accepted"):
+        queue.register(topic, lambda claim: None)
+    queue.start()
+
+    eventually(lambda: job_row(engine, accepted)["state"] == "done")
+    eventually(lambda: (h := queue.health()) is not None and h.leases == 0)
+    eventually(lambda: "giving up and letting the lease expire" in caplog.text)
+    queue.stop()  # runs the orphan search that the rejected statement has scheduled
+
+    assert job_row(engine, rejected)["state"] == "processing"

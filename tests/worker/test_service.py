@@ -1,4 +1,4 @@
-"""The base class of background services, and adding a service to the worker."""
+"""The base class of background services: retries and health."""
 
 from __future__ import annotations
 
@@ -6,50 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from sqlalchemy import Engine, text
 
-from sqlalchemy_brooq.worker.service import Service, WorkerConnections
-from sqlalchemy_brooq.worker.worker import Worker
-from tests.support.queues import MakeQueue, count_by_state
+from sqlalchemy_brooq.worker.service import Service
 from tests.support.waiting import WAIT_TIMEOUT, eventually
-
-
-class Scheduler(Service):
-    """Enqueues a job every hour, on its own connection."""
-
-    name = "scheduler"
-    period = 3_600.0
-
-    def __init__(self, connections: WorkerConnections) -> None:
-        super().__init__()
-        self._transactions = connections.transactions(self.name, timeout=WAIT_TIMEOUT)
-
-    def run_once(self) -> float:
-        with self._transactions() as connection:
-            connection.execute(text("INSERT INTO job (topic, payload) VALUES ('tick', to_jsonb(pg_backend_pid()))"))
-        return self.period
-
-
-def test_worker_runs_monitors_and_closes_added_service(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    built_in = Worker._create_services
-    monkeypatch.setattr(Worker, "_create_services", lambda self: [*built_in(self), Scheduler(self._connections)])
-    queue = make_queue(engine)
-    queue.register("tick", lambda claim: None)
-
-    def is_connected() -> bool:
-        with engine.connect() as connection:
-            return bool(connection.scalar(text("SELECT 1 FROM pg_stat_activity JOIN job ON to_jsonb(pid) = payload")))
-
-    with queue:
-        eventually(lambda: count_by_state(engine) == {"done": 1})
-        health = queue.health()
-        assert health is not None
-        assert "scheduler" in {service.name for service in health.loops if service.healthy}
-        assert is_connected()
-
-    eventually(lambda: not is_connected())
 
 
 class Flaky(Service):

@@ -18,6 +18,9 @@ from tests.support.catalogs import run_sql
 from tests.support.queues import MakeQueue, add_jobs, transactions_on
 from tests.support.rows import insert_jobs
 
+pytestmark = pytest.mark.extended
+
+
 DAYS: Final = (120, 240, 360)
 """Forwards and backwards, one of these leads to another UTC offset than today's."""
 

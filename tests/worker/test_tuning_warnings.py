@@ -6,47 +6,17 @@ from threading import current_thread
 
 import pytest
 from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.telemetry.metrics import SampleCache, SampleKind
-from sqlalchemy_brooq.testing import advance, drain, interrupt, run_job
 from sqlalchemy_brooq.worker.services import slotmonitor
 from sqlalchemy_brooq.worker.services.maintenance import Sampler
-from tests.support.faults import crash_before_settle
 from tests.support.handlers import BlockingHandler
 from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-
-def test_third_requeue_names_the_job(
-    engine: Engine, session: Session, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    queue, job, counts = make_queue(engine), Job("t"), []
-    queue.register("t", lambda _: None)
-
-    for _ in range(4):
-        with crash_before_settle():
-            run_job(session, queue, job)
-        advance(session, "1h")
-        drain(session, queue, topics=[])
-        counts.append(sum(str(job.id) in message and "max_requeues" in message for message in caplog.messages))
-    assert counts == [0, 0, 1, 2]
-
-
-def test_simulated_timeout_is_logged_too(
-    engine: Engine, session: Session, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    queue = make_queue(engine)
-
-    @queue.task("other.name")
-    def summarize() -> None: ...
-
-    with interrupt(brooq.AttemptTimeout):
-        run_job(session, queue, summarize.job())
-    assert "summarize, such as attempt_timeout=" in caplog.text
+pytestmark = pytest.mark.extended
 
 
 def test_busy_slots_are_logged_once_if_jobs_wait(

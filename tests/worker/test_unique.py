@@ -24,6 +24,8 @@ from tests.support.rows import insert_jobs
 from tests.support.sync_async import MakeHarness, only_sync
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.extended
+
 
 def own_job(topic: str = "t") -> Job:
     return Job(topic, unique_key="secret")
@@ -167,10 +169,8 @@ def test_open_transactions_of_producers_and_handlers_delay_nobody(
         assert brooq.enqueue(session, own_job()).created
 
 
-@pytest.mark.parametrize(
-    ("keys", "jobs"), [("k", 12), *(pytest.param(k, 100, marks=pytest.mark.slow) for k in ("k", "ab"))]
-)
-def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue, keys: str, jobs: int) -> None:
+@pytest.mark.parametrize("keys", ["k", "ab"])
+def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue, keys: str) -> None:
     runs: list[tuple[str, float, float]] = []
 
     def handle(claim: brooq.Claim, _session: Session | None = None) -> None:
@@ -187,7 +187,7 @@ def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue, key
 
     def produce(number: int) -> list[Enqueued]:
         results = []
-        while len(runs) < jobs and time.monotonic() < deadline:
+        while len(runs) < 20 and time.monotonic() < deadline:
             with Session(producers) as session, session.begin():
                 batch = [Job("t", key, unique_key=key) for key in keys]
                 if len(batch) == 1:

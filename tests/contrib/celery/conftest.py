@@ -1,7 +1,10 @@
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from typing import Any
 from uuid import uuid4
 
@@ -12,9 +15,14 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import Celery
 from sqlalchemy_brooq.testing import drain, rolled_back
+from tests.support.commands import RunningWorker, render_url
+from tests.support.processes import ROOT
 from tests.support.queues import MakeQueue
 
 MakeApp = Callable[..., Any]
+Run = Callable[[], list[str]]
+
+SHOP = "tests.contrib.celery.shop"
 
 
 @pytest.fixture
@@ -43,7 +51,7 @@ def db(app: Any) -> Iterator[Session]:
 
 
 @pytest.fixture
-def run(app: Any, db: Session) -> Callable[[], list[str]]:
+def run(app: Any, db: Session) -> Run:
     """Runs the ready jobs, and returns their outcomes."""
     return lambda: [record.outcome for record in drain(db, app.register_tasks())]
 
@@ -71,3 +79,25 @@ def committed_jobs(engine: Engine) -> list[brooq.Job]:
 
 def states(engine: Engine) -> list[str]:
     return [job.state for job in committed_jobs(engine)]
+
+
+@pytest.fixture
+def start(engine: Engine, tmp_path: Path) -> Iterator[Callable[..., RunningWorker]]:
+    """Starts a worker process for the application in ``shop.py``."""
+    with ExitStack() as stack:
+
+        def start_worker(*arguments: str, **options: Any) -> RunningWorker:
+            options |= {"DATABASE_URL": render_url(engine.url), "PYTHONPATH": ":".join([str(ROOT), *sys.path])}
+            if "command" not in options:
+                arguments = (f"{SHOP}:worker_queue", *arguments)
+            return stack.enter_context(RunningWorker(*arguments, cwd=tmp_path, **options))
+
+        yield start_worker
+
+
+def topics(engine: Engine) -> list[str]:
+    return [job.topic for job in committed_jobs(engine)]
+
+
+def add(x: int, y: int) -> int:
+    return x + y

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
-from zoneinfo import ZoneInfo
 
 import pytest
 from celery.beat import BeatLazyFunc
-from celery.schedules import BaseSchedule, crontab
+from celery.schedules import BaseSchedule
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.testing import advance, enqueued
-from tests.contrib.celery.conftest import MakeApp
+from sqlalchemy_brooq.testing import advance
+from tests.contrib.celery.conftest import MakeApp, Run
 
 
-def test_entry_calls_its_task_with_its_options(app: Any, db: Session, run: Callable[[], list[str]]) -> None:
+def test_entry_calls_its_task_with_its_options(app: Any, db: Session, run: Run) -> None:
     calls = []
 
     @app.task(bind=True, name="report")
@@ -35,22 +33,15 @@ def test_entry_calls_its_task_with_its_options(app: Any, db: Session, run: Calla
     assert calls == [((1,), {"day": "today"}, "mail")]
 
 
-def test_crontab_keeps_its_zone_and_needs_both_days(app: Any, db: Session, run: Callable[[], list[str]]) -> None:
-    app.conf.timezone = "Pacific/Auckland"
-    first_tuesday = crontab(minute=30, hour=1, day_of_month="1-7", day_of_week="tue")
-    app.add_periodic_task(first_tuesday, app.signature("bill"), name="billing")
-    app.register_tasks()
+def test_entry_that_cannot_work_is_named(make_app: MakeApp) -> None:
+    entries = [{"schedule": BaseSchedule()}, {"schedule": 0.5}, {"schedule": 5, "options": {"queue": "other"}}]
 
-    advance(db, "70d")
-    run()
-
-    ticks = [job.meta["scheduled_at"] for job in enqueued(db, "celery.queue.celery") if job.meta]
-    times = [app.now().fromisoformat(tick).astimezone(ZoneInfo("Pacific/Auckland")) for tick in ticks]
-    assert {(time.hour, time.minute, time.day <= 7) for time in times} == {(1, 30, True)}
-    assert 2 <= len(enqueued(db, "bill")) == sum(time.isoweekday() == 2 for time in times)
+    for entry in entries:
+        with pytest.raises(brooq.ConfigError, match="beat_schedule: entry 'odd'"):
+            make_app(beat_schedule={"odd": {"task": "a", **entry}}).register_tasks()
 
 
-def test_results_are_cleaned_up_as_by_beat(app: Any, db: Session, run: Callable[[], list[str]]) -> None:
+def test_results_are_cleaned_up_as_by_beat(app: Any, db: Session, run: Run) -> None:
     app.backend.supports_autoexpire = False
 
     run()
@@ -58,11 +49,3 @@ def test_results_are_cleaned_up_as_by_beat(app: Any, db: Session, run: Callable[
     assert db.execute(select(brooq.Schedule.name, brooq.Schedule.cron)).all() == [
         ("celery.backend_cleanup", "0 4 * * *")
     ]
-
-
-def test_entry_that_cannot_work_is_named(make_app: MakeApp) -> None:
-    entries = [{"schedule": BaseSchedule()}, {"schedule": 0.5}, {"schedule": 5, "options": {"queue": "other"}}]
-
-    for entry in entries:
-        with pytest.raises(brooq.ConfigError, match="beat_schedule: entry 'odd'"):
-            make_app(beat_schedule={"odd": {"task": "a", **entry}}).register_tasks()

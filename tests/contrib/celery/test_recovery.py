@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 from unittest.mock import Mock, patch
 
@@ -16,9 +15,11 @@ from sqlalchemy_brooq.testing import advance, drain
 from sqlalchemy_brooq.testing.connection import WorkerCrashed
 from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.execution.steps import AttemptSteps
-from tests.contrib.celery.conftest import MakeApp
+from tests.contrib.celery.conftest import MakeApp, Run
 
-Run = Callable[[], list[str]]
+pytestmark = pytest.mark.extended
+
+
 OUTAGE = OperationalError(None, None, OSError("the database is down"))
 
 

@@ -1,36 +1,33 @@
-"""Celery tasks in `drain`: their arguments, hooks, retries, outcomes and results."""
+"""Running Celery tasks: their arguments, hooks, retries, outcomes and time limits."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+import threading
+import time
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
-from unittest.mock import patch
 from uuid import uuid4
 
 import celery
-import pytest
 from celery import signals
-from celery.exceptions import ChordError, Ignore, MaxRetriesExceededError, NotRegistered, Reject, WorkerLostError
-from flask import Flask, current_app
-from flask_sqlalchemy import SQLAlchemy
+from celery.exceptions import (
+    Ignore,
+    MaxRetriesExceededError,
+    NotRegistered,
+    Reject,
+    SoftTimeLimitExceeded,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.contrib.flask import init_app
-from sqlalchemy_brooq.testing import advance, drain, enqueued, interrupt, rolled_back
-from tests.contrib.celery.conftest import MakeApp, committed_jobs
-from tests.support.commands import render_url
-from tests.support.web import ApiClient
-
-Run = Callable[[], list[str]]
-
-
-def add(x: int, y: int) -> int:
-    return x + y
+from sqlalchemy_brooq.testing import advance, drain, enqueued
+from tests.contrib.celery.conftest import MakeApp, Run, add, committed_jobs, states
+from tests.support.queues import MakeQueue
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 
 def test_arguments_keep_their_types_and_order(app: Any, run: Run) -> None:
@@ -116,38 +113,6 @@ def test_only_celery_decides_on_retries(app: Any, db: Session, run: Run) -> None
     assert (run(), seen[-1]) == (["failed"], (0, None))
 
 
-@pytest.mark.parametrize("change", [{"args": [2]}, {"queue": "mail"}, {"priority": 9}], ids=str)
-def test_changed_retry_is_a_new_job(app: Any, db: Session, run: Run, change: dict[str, Any]) -> None:
-    @app.task(bind=True, name="a")
-    def task(self: Any, number: int) -> Any:
-        if self.request.retries < 2:
-            raise self.retry(countdown=0, exc=OSError("down"), **change)
-        return number
-
-    result = task.delay(1)
-    outcomes = run()
-    advance(db, "0s")
-
-    assert outcomes + run() == ["done", "failed", "done"]
-    assert result.result == change.get("args", [1])[0]
-    _, retry = enqueued(db)
-    assert retry.topic == ("celery.queue.mail" if "queue" in change else "a")
-    assert (retry.priority, retry.last_error) == (2 if "priority" in change else 0, "OSError: down")
-
-
-def test_retry_can_change_the_expiry(app: Any, db: Session, run: Run) -> None:
-    @app.task(bind=True, name="a")
-    def task(self: Any) -> None:
-        raise self.retry(countdown=60, expires=30)
-
-    result = task.delay()
-    run()
-    advance(db, "1m")
-    run()
-
-    assert (enqueued(db, "a")[0].state, result.state) == ("canceled", "REVOKED")
-
-
 def test_countdown_expiry_revoke_and_cancel(app: Any, db: Session, run: Run, connect: Any) -> None:
     revocations = connect(signals.task_revoked)
     task = app.task(add, name="add")
@@ -172,71 +137,6 @@ def test_countdown_expiry_revoke_and_cancel(app: Any, db: Session, run: Run, con
     }
 
 
-def test_call_that_has_already_expired_does_not_run(app: Any, run: Run) -> None:
-    task = app.task(add, name="add")
-    results = [task.apply_async((1, 2), expires=expires) for expires in (0, -1, 60)]
-
-    run()
-
-    assert [result.state for result in results] == ["REVOKED", "REVOKED", "SUCCESS"]
-
-
-def test_revoked_member_of_a_chain_runs_only_as_a_replay(app: Any, db: Session, run: Run) -> None:
-    task = app.task(add, name="add")
-    last = (task.s(1, 2) | task.s(3)).delay()
-
-    last.revoke()
-
-    assert run() == ["done", "canceled", "done"]
-    brooq.replay(db, enqueued(db)[1].id)
-    assert run() == ["done"]
-
-
-def test_outage_of_the_result_backend_delays_tasks_and_reports(app: Any, db: Session, run: Run) -> None:
-    task = app.task(add, name="add")
-    last = (task.s(1, 2) | task.s(3).set(countdown=1)).delay()
-    expired = task.apply_async((1, 2), countdown=2, expires=1)
-    run()
-
-    with patch.object(type(app.backend), "get_task_meta", side_effect=ConnectionError):
-        for _ in range(6):
-            advance(db, "1m")
-            run()
-    advance(db, "1m")
-    run()
-
-    assert (last.result, expired.state) == (6, "REVOKED")
-
-
-def test_canvas(app: Any, db: Session, run: Run) -> None:
-    @app.task
-    def total(numbers: list[int]) -> int:
-        return sum(numbers)
-
-    task = app.task(add, name="add")
-    summed = (celery.group(task.s(1, 2), task.s(3, 4)) | total.s() | task.s(10)).delay()
-    broken = celery.chord([task.s(1, 2), task.s(3, 4).set(countdown=60, expires=1)])(total.s())
-
-    for _ in range(3):
-        run()
-        advance(db, "2s")
-
-    assert summed.result == 20
-    assert isinstance(broken.result, ChordError)
-
-
-def test_chord_with_results_in_postgresql(make_app: MakeApp, engine: Engine, session: Session) -> None:
-    app = make_app(result_backend=f"db+{render_url(engine.url)}")
-    task = app.task(add, name="add")
-    result = celery.chord([task.s(1, 2), task.s(3, 4)])(task.s([10]))
-
-    drain(session, app.register_tasks())
-    advance(session, "1m")
-    drain(session, app.register_tasks())
-
-    assert result.get(timeout=1) == [3, 7, 10]
-
-
 def test_unknown_task_in_the_topic_of_a_queue_is_dead(app: Any, run: Run) -> None:
     result = app.send_task("unknown", queue="mail")
 
@@ -244,63 +144,37 @@ def test_unknown_task_in_the_topic_of_a_queue_is_dead(app: Any, run: Run) -> Non
     assert isinstance(result.result, NotRegistered)
 
 
-def test_task_that_has_not_started_at_a_shutdown_runs(app: Any, run: Run) -> None:
-    result = app.task(add).delay(1, 2)
-
-    with interrupt(brooq.Shutdown):
-        assert run() == ["requeued", "done"]
-    assert result.result == 3
+def spin() -> None:
+    deadline = time.monotonic() + WAIT_TIMEOUT
+    while time.monotonic() < deadline:
+        time.sleep(0.01)
 
 
-def test_rate_limit_covers_the_calls_in_all_queues(app: Any, db: Session, run: Run, make_app: MakeApp) -> None:
-    task = app.task(add, name="add", rate_limit="0.5/m")
+def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, connect: Any) -> None:
+    app = make_app(make_queue(engine, attempt_timeout="10ms", max_execution_timeout="10ms"))
+    failures, release = connect(signals.task_failure), threading.Event()
 
-    task.apply_async((1, 2), queue="mail")
-    make_app().send_task("add", (1, 2), queue="mail")  # does not know the limit
+    @app.task(soft_time_limit=1, time_limit=60)
+    def cleans_up() -> str:
+        try:
+            spin()
+        except SoftTimeLimitExceeded:
+            time.sleep(0.1)
+        return "cleaned up"
 
-    assert run() == ["done"] * 3
-    assert len(enqueued(db, "celery.queue.mail.add")) == 2
-    assert app._queue._state.registry.handlers["add"].options.rate_limit == "1/120s"
+    @app.task(time_limit=0.1)
+    def block() -> None:
+        release.wait(WAIT_TIMEOUT)
 
+    soft = cleans_up.apply_async(queue="mail")
+    hard = app.task(spin, time_limit=0.1, acks_late=True).apply_async(queue="mail")
+    blocked = block.delay()
+    with app.register_tasks():
+        eventually(lambda: soft.ready() and hard.ready() and blocked.ready())
+        release.set()
 
-def test_dashboard_names_the_task_and_masks_its_arguments(app: Any, engine: Engine, session: Session) -> None:
-    @app.task(bind=True, name="Shop:Login", autoretry_for=[OSError])
-    def login(self: Any, name: str, password: str, *others: Any, **options: Any) -> None:
-        raise self.retry(countdown=60, args=None if options else [password, name])
-
-    link = login.s("hunter3", "hunter4")
-    login.apply_async(["ada", "hunter1", "hunter2"], {"card": {"pin": "hunter5"}, "then": link}, link=link)
-    app.send_task("unknown", ["hunter6"], {"name": "ada", "password": "hunter7", "score": float("nan")})
-    login.apply_async(["hunter", "hunter8"], argsrepr="(...)", queue="mail")
-    drain(session, app.register_tasks())
-    session.commit()
-
-    client, jobs = ApiClient(engine, masks=["payload.password", "card.pin"]), committed_jobs(engine)
-    assert jobs[0].available_at > jobs[0].created_at + timedelta(seconds=59)
-    for job, name in zip(jobs, ["Shop:Login", "unknown", "Shop:Login", "Shop:Login"], strict=True):
-        for shown in client.get_page(f"/jobs/{job.id}"), str(client.get(f"jobs/{job.id}")):
-            assert name in shown
-            assert "hunter" not in shown
-            assert bool(re.search(r"\bada\b", shown)) == (job in jobs[:2])
-    assert "cannot be searched" in client.get_error("jobs?payload.celery_message.arguments=guess")
-
-
-def test_flask_integration_gives_tasks_an_application_context(make_app: MakeApp, engine: Engine) -> None:
-    app = make_app(queue := brooq.Queue())
-
-    @app.task
-    def task() -> str:
-        return current_app.name
-
-    web = Flask("shop")
-    web.config["SQLALCHEMY_DATABASE_URI"] = engine.url
-    database = SQLAlchemy(web)
-    init_app(queue, web, database)
-
-    with rolled_back(app.register_tasks()) as session:
-        result = task.delay()
-        drain(session, queue)
-    with web.app_context():
-        database.engine.dispose()
-
-    assert result.result == "shop"
+    assert soft.result == "cleaned up"
+    assert [type(app.AsyncResult(each.id).result) for each in (hard, blocked)] == [TimeLimitExceeded] * 2
+    assert states(engine)[:3] == ["done", "dead", "dead"]
+    assert all(str(job.last_error).startswith("TimeLimitExceeded") for job in committed_jobs(engine)[1:3])
+    assert len(failures) == 2

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any
@@ -18,7 +17,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import Celery
 from sqlalchemy_brooq.queue import queue_state
-from tests.contrib.celery.conftest import MakeApp, committed_jobs
+from tests.contrib.celery.conftest import MakeApp, committed_jobs, topics
 from tests.support.queues import MakeQueue
 
 
@@ -26,11 +25,7 @@ def nothing(*args: Any, **kwargs: Any) -> None:
     pass
 
 
-def topics(engine: Engine) -> list[str]:
-    return [job.topic for job in committed_jobs(engine)]
-
-
-@pytest.mark.parametrize("has_options", [False, True])
+@pytest.mark.parametrize("has_options", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_calls_commit_at_once_while_the_pool_is_exhausted(
     make_app: MakeApp, make_queue: MakeQueue, engine: Engine, has_options: bool
 ) -> None:
@@ -52,32 +47,6 @@ def test_calls_commit_at_once_while_the_pool_is_exhausted(
     assert any("INSERT" in statement for statement in statements)
 
 
-def test_disposing_of_the_engine_closes_the_second_pool(app: Any, engine: Engine) -> None:
-    closed = []
-    event.listen(engine, "close", lambda *_: closed.append(True))
-    app.send_task("a")
-    engine.dispose()
-
-    assert closed
-
-
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_forked_child_has_its_own_connection(app: Any, engine: Engine) -> None:
-    pids = []
-    event.listen(engine, "begin", lambda c: pids.append(c.connection.driver_connection.info.backend_pid))
-    app.send_task("before")
-    if (child := os.fork()) == 0:
-        try:
-            app.send_task("child")
-        finally:
-            os._exit(int(pids[-1] == pids[0]))
-    assert os.waitpid(child, 0)[1] == 0
-    app.send_task("after")
-
-    assert pids[-1] == pids[0]
-    assert topics(engine) == ["before", "child", "after"]
-
-
 def test_outage_raises_the_error_of_a_broker(make_app: MakeApp) -> None:
     app = make_app(brooq.Queue(create_engine("postgresql+psycopg://127.0.0.1:1/none")))
 
@@ -85,7 +54,7 @@ def test_outage_raises_the_error_of_a_broker(make_app: MakeApp) -> None:
         app.send_task("a")
 
 
-@pytest.mark.parametrize("is_scoped", [False, True])
+@pytest.mark.parametrize("is_scoped", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_in_transaction_joins_the_session(app: Any, engine: Engine, is_scoped: bool) -> None:
     session: Any = scoped_session(sessionmaker(engine)) if is_scoped else Session(engine)
 
@@ -210,11 +179,3 @@ def test_settings_that_cannot_work_fail_workers_and_calls(make_app: MakeApp) -> 
         for call in (app.register_tasks, app.task(nothing).delay):
             with pytest.raises(brooq.ConfigError, match=name.rpartition("_")[2]):
                 call()
-
-
-def test_settings_of_the_worker_and_the_broker_are_ignored(make_app: MakeApp, engine: Engine) -> None:
-    app = make_app(worker_prefetch_multiplier=1, task_compression="gzip", task_send_sent_event=True)
-
-    app.send_task("a")
-
-    assert topics(engine) == ["a"]

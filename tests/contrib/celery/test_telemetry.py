@@ -16,8 +16,9 @@ from tests.support.processes import ROOT
 from tests.support.queues import all_settled, fast_config
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize("scenario", ["sentry", "opentelemetry"])
 def test_integration(engine: Engine, scenario: str) -> None:
     command = [sys.executable, "-m", __name__, scenario, render_url(engine.url)]

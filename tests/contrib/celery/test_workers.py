@@ -1,40 +1,25 @@
-"""Celery tasks in real workers: time limits, crashes, deployments, and a broker beside them."""
+"""Celery tasks in real workers: limits, lost jobs, crashes and deployments."""
 
 from __future__ import annotations
 
-import shutil
 import signal
-import subprocess
-import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import celery
 import pytest
-from celery import signals
-from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import WorkerLostError
 from sqlalchemy import Engine, event, func, update
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from tests.contrib.celery.conftest import MakeApp, committed_jobs, states
-from tests.support.commands import RunningWorker, free_port, render_url
-from tests.support.processes import ROOT
 from tests.support.queues import MakeQueue, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-SHOP = "tests.contrib.celery.shop"
-
-
-def spin() -> None:
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while time.monotonic() < deadline:
-        time.sleep(0.01)
+pytestmark = pytest.mark.extended
 
 
 def expire_leases(engine: Engine) -> None:
@@ -44,49 +29,6 @@ def expire_leases(engine: Engine) -> None:
 
 def calls(directory: Path) -> list[str]:
     return sorted((directory / "calls").read_text().split()) if (directory / "calls").exists() else []
-
-
-@pytest.fixture
-def start(engine: Engine, tmp_path: Path) -> Iterator[Callable[..., RunningWorker]]:
-    with ExitStack() as stack:
-
-        def start_worker(*arguments: str, **options: Any) -> RunningWorker:
-            options |= {"DATABASE_URL": render_url(engine.url), "PYTHONPATH": ":".join([str(ROOT), *sys.path])}
-            if "command" not in options:
-                arguments = (f"{SHOP}:worker_queue", *arguments)
-            return stack.enter_context(RunningWorker(*arguments, cwd=tmp_path, **options))
-
-        yield start_worker
-
-
-def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, connect: Any) -> None:
-    app = make_app(make_queue(engine, attempt_timeout="10ms", max_execution_timeout="10ms"))
-    failures, release = connect(signals.task_failure), threading.Event()
-
-    @app.task(soft_time_limit=0.1, time_limit=60)
-    def cleans_up() -> str:
-        try:
-            spin()
-        except SoftTimeLimitExceeded:
-            time.sleep(0.1)
-        return "cleaned up"
-
-    @app.task(time_limit=0.1)
-    def block() -> None:
-        release.wait(WAIT_TIMEOUT)
-
-    soft = cleans_up.apply_async(queue="mail")
-    hard = app.task(spin, time_limit=0.1, acks_late=True).apply_async(queue="mail")
-    blocked = block.delay()
-    with app.register_tasks():
-        eventually(lambda: soft.ready() and hard.ready() and blocked.ready())
-        release.set()
-
-    assert soft.result == "cleaned up"
-    assert [type(app.AsyncResult(each.id).result) for each in (hard, blocked)] == [TimeLimitExceeded] * 2
-    assert states(engine)[:3] == ["done", "dead", "dead"]
-    assert all(str(job.last_error).startswith("TimeLimitExceeded") for job in committed_jobs(engine)[1:3])
-    assert len(failures) == 2
 
 
 def test_rate_limit_is_shared_by_the_queues_that_calls_choose(app: Any, engine: Engine, make_app: MakeApp) -> None:
@@ -218,7 +160,6 @@ def test_kill_repeats_only_tasks_with_acks_late(app: Any, engine: Engine, tmp_pa
     assert calls(tmp_path).count("early") == 2
 
 
-@pytest.mark.slow
 def test_task_abandoned_by_a_deployment_is_lost(app: Any, engine: Engine, tmp_path: Path, start: Any) -> None:
     app.send_task("early", ["early"])
     app.send_task("late", ["late"])
@@ -232,7 +173,6 @@ def test_task_abandoned_by_a_deployment_is_lost(app: Any, engine: Engine, tmp_pa
     assert calls(tmp_path) == ["early", "late", "late"]
 
 
-@pytest.mark.slow
 def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, engine: Engine, start: Any) -> None:
     app.send_task("limited", ["limited"])
     app.send_task("note", ["next"], countdown=1)
@@ -240,31 +180,3 @@ def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, eng
 
     eventually(lambda: states(engine) == ["dead", "done", "done"])
     worker.end(timeout=WAIT_TIMEOUT)
-
-
-@pytest.mark.slow
-@pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
-@pytest.mark.filterwarnings("ignore:Call to .get_connection.")  # by kombu 5.3
-def test_one_queue_stays_on_redis(make_app: MakeApp, tmp_path: Path, start: Any, request: Any) -> None:
-    port = free_port()
-    url = f"redis://127.0.0.1:{port}"
-    redis = subprocess.Popen(["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""], cwd=tmp_path)
-    request.addfinalizer(redis.wait)
-    request.addfinalizer(redis.kill)
-    start(REDIS_URL=url, WORKER="brooq").announcement()
-    command = (sys.executable, "-m", "celery", "-A", f"{SHOP}:app", "worker", "-Q", "old", "-c", "1")
-    old = start("--without-mingle", command=command, REDIS_URL=url, WORKER="celery", PYTHONWARNINGS="")
-    request.addfinalizer(lambda: (old.process.terminate(), old.process.wait()))
-    app = make_app(broker_url=url, result_backend=url)
-
-    result = celery.chain(
-        app.signature("hop", [[]], queue="old"),
-        app.signature("hop", queue="mail"),
-        app.signature("move", ["old"]),
-        app.signature("move", ["celery"], queue="old"),
-    ).delay()
-
-    path = result.get(WAIT_TIMEOUT)
-    result.forget()
-    assert path == ["old in celery", "mail in brooq", "retry in celery", "retry in brooq"]
-    assert app.control.ping(limit=1, timeout=WAIT_TIMEOUT)

@@ -21,6 +21,8 @@ from tests.support.recording import capture_notifications, committed_jobs
 from tests.support.transaction_cases import Base, Note
 from tests.support.waiting import eventually, job_row
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def routing_session(engine: Engine, empty_engine: Engine) -> Callable[[], Session]:
@@ -64,7 +66,7 @@ def test_job_is_written_to_primary(
     assert [job.topic for job in committed_jobs(engine)] == ["t"]
 
 
-@pytest.mark.parametrize("method", ["added", "enqueued", "many"])
+@pytest.mark.parametrize("method", ["added", "many"])
 def test_get_bind_receives_job_mapper(engine: Engine, empty_engine: Engine, method: str) -> None:
     class ByClass(Session):
         def get_bind(self, mapper: Any = None, **_: Any) -> Engine:
@@ -105,17 +107,14 @@ def test_transactional_handler_uses_primary(
     assert {job.topic for job in committed_jobs(engine)} == {"t", "next"}
 
 
-@pytest.mark.parametrize("method", ["added", "enqueued", "many"])
-def test_flask_sqlalchemy_bind_key(
-    engine: Engine, empty_engine: Engine, monkeypatch: pytest.MonkeyPatch, method: str
-) -> None:
+def test_flask_sqlalchemy_bind_key(engine: Engine, empty_engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(brooq.metadata.info, "bind_key", "shop")
     app, db = Flask("shop"), SQLAlchemy()
     app.config.update(SQLALCHEMY_DATABASE_URI=empty_engine.url, SQLALCHEMY_BINDS={"shop": engine.url})
     db.init_app(app)
 
     with app.app_context():
-        ENQUEUE_METHODS[method](db.session())
+        db.session.add(Job("t"))
         assert db.session.scalars(select(Job.topic)).all() == ["t"]
         db.session.commit()
         for item in db.engines.values():

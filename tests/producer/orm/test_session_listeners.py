@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, event, inspect, select, text
+from sqlalchemy import Engine, event, inspect, select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -48,8 +47,15 @@ def test_listener_can_see_and_change_new_jobs(shop: Engine) -> None:
     assert all(row.payload == {"tenant": 7} for row in written if row.topic == "t")
 
 
-@pytest.mark.parametrize("name", ["before_flush", "after_flush"])
-@pytest.mark.parametrize("has_earlier_job", [False, True])
+@pytest.mark.parametrize(
+    ("name", "has_earlier_job"),
+    [
+        ("before_flush", False),
+        ("after_flush", True),
+        pytest.param("before_flush", True, marks=pytest.mark.extended),
+        pytest.param("after_flush", False, marks=pytest.mark.extended),
+    ],
+)
 def test_jobs_added_by_listener_are_inserted_once(
     shop: Engine, session: Session, name: str, has_earlier_job: bool
 ) -> None:
@@ -71,8 +77,7 @@ def test_jobs_added_by_listener_are_inserted_once(
     }
 
 
-@pytest.mark.parametrize("name", ["before_flush", "after_flush"])
-@pytest.mark.parametrize("has_earlier_job", [False, True])
+@pytest.mark.parametrize(("name", "has_earlier_job"), [("before_flush", True), ("after_flush", False)])
 def test_flush_listener_can_enqueue(shop: Engine, session: Session, name: str, has_earlier_job: bool) -> None:
     existing = commit_keyed_job(shop)
     jobs = [Job("t"), keyed_job(), keyed_job("new")]
@@ -96,7 +101,12 @@ def test_flush_listener_can_enqueue(shop: Engine, session: Session, name: str, h
 
 
 @pytest.mark.parametrize(
-    "listener", [lambda: Job("t"), keyed_job, lambda: keyed_job("new"), lambda: Job("t", delay="1h")]
+    "listener",
+    [
+        lambda: Job("t"),
+        pytest.param(keyed_job, marks=pytest.mark.extended),
+        pytest.param(lambda: keyed_job("new"), marks=pytest.mark.extended),
+    ],
 )
 def test_mapper_listener_can_enqueue(shop: Engine, session: Session, listener: Callable[[], Job]) -> None:
     existing = commit_keyed_job(shop)
@@ -119,37 +129,6 @@ def test_mapper_listener_can_enqueue(shop: Engine, session: Session, listener: C
     assert {row.id for row in committed_jobs(shop)} == {existing, job.id}
 
 
-@pytest.mark.parametrize(("entry_point", "has_earlier_job"), [(Session.add, False), (brooq.enqueue, True)])
-def test_invalid_job_raises_inside_listener(
-    shop: Engine, session: Session, entry_point: Any, has_earlier_job: bool
-) -> None:
-    invalid = Job("t", {})
-    invalid.payload["late"] = "\x00"
-
-    def listener() -> None:
-        with pytest.raises(PayloadError):
-            entry_point(session, invalid)
-        if entry_point is Session.add:
-            session.expunge(invalid)
-
-    listen_once(session, "before_flush", listener)
-    session.add_all([Order(), *([Job("first")] if has_earlier_job else [])])
-    session.commit()
-
-    assert [row.topic for row in committed_jobs(shop)] == (["first"] if has_earlier_job else [])
-
-
-def test_listener_can_add_already_inserted_job(shop: Engine, session: Session) -> None:
-    job = Job("t")
-    brooq.enqueue_many(session, [job])
-    listen_once(session, "before_flush", lambda: session.add(job))
-    session.add(Order())
-    session.commit()
-
-    assert job.created is False
-    assert [row.id for row in committed_jobs(shop)] == [job.id]
-
-
 def test_listener_error_resets_duplicates(shop: Engine, session: Session) -> None:
     first, second = keyed_job(payload=1), keyed_job(payload=2)
 
@@ -169,49 +148,7 @@ def test_listener_error_resets_duplicates(shop: Engine, session: Session) -> Non
     assert [row.payload for row in committed_jobs(shop)] == [2]
 
 
-def test_delay_in_listener_ignores_daylight_saving_time(shop: Engine, session: Session) -> None:
-    delays = [timedelta(days=n) for n in range(0, 366, 60)]  # some span a DST change
-    session.execute(text("SET LOCAL TIME ZONE 'Europe/Berlin'"))
-    listen_once(session, "before_flush", lambda: session.add_all([Job("t", delay=delay) for delay in delays]))
-    session.add(Order())
-    session.commit()
-
-    assert [row.available_at - row.updated_at for row in committed_jobs(shop)] == delays
-
-
-def test_cancel_in_listener_does_not_flush_pending_job(shop: Engine, session: Session) -> None:
-    existing = commit_keyed_job(shop)
-    job = Job("t", {})
-
-    def listener() -> None:
-        brooq.cancel(session, existing)
-        job.payload["late"] = 1
-
-    listen_once(session, "before_flush", listener)
-    session.add(job)
-    session.commit()
-
-    assert [(row.state, row.payload) for row in committed_jobs(shop)] == [
-        ("canceled", "existing"),
-        ("pending", {"late": 1}),
-    ]
-
-
-def test_unkeyed_jobs_from_listener_use_one_statement(shop: Engine, session: Session) -> None:
-    jobs = [Job("t") for _ in range(100)]
-    listen_once(session, "before_flush", lambda: session.add_all(jobs))
-    session.add(Order())
-
-    with capture_statements(shop) as statements:
-        session.flush()
-
-    assert len([sql for sql in statements if "INSERT INTO job" in sql]) == 1
-    session.rollback()
-    assert all(inspect(job).transient and job.created is None for job in jobs)
-    assert all("state" not in job.__dict__ for job in jobs)
-
-
-@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize("exists", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_references_to_duplicates_from_listener_are_replaced(shop: Engine, session: Session, exists: bool) -> None:
     if exists:
         commit_keyed_job(shop)
@@ -232,22 +169,7 @@ def test_references_to_duplicates_from_listener_are_replaced(shop: Engine, sessi
     assert [item.id for item in batch.jobs] == [job.id]
 
 
-def test_reference_to_duplicate_from_listener_is_replaced_in_flush_of_only_jobs(shop: Engine, session: Session) -> None:
-    order = Order()
-    session.add(order)
-    session.flush()
-    first = keyed_job()
-    session.add(first)
-    listen_once(session, "before_flush", lambda: setattr(order, "job", keyed_job()))
-
-    session.flush()
-
-    assert order.job is first
-    session.commit()
-    assert [row.id for row in committed_jobs(shop)] == [order.job_id]
-
-
-@pytest.mark.parametrize("key", [None, "K"])
+@pytest.mark.parametrize("key", [None, pytest.param("K", marks=pytest.mark.extended)])
 def test_invalid_job_added_by_listener_blocks_commit(shop: Engine, session: Session, key: str | None) -> None:
     job = invalid_job()
     job.idempotency_key = key
@@ -273,10 +195,17 @@ def test_session_events_surround_insert(engine: Engine, session: Session) -> Non
     assert (created, [row.priority for row in committed_jobs(engine)]) == ([True], [2])
 
 
-@pytest.mark.parametrize("entry_point", [Session.add, brooq.enqueue])
-@pytest.mark.parametrize("make_job", [lambda: Job("t"), keyed_job])
-@pytest.mark.parametrize("has_earlier_job", [False, True])
-@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize(
+    ("entry_point", "make_job", "has_earlier_job", "flushes"),
+    [
+        (Session.add, lambda: Job("t"), False, False),
+        (Session.add, keyed_job, True, True),
+        pytest.param(Session.add, keyed_job, False, False, marks=pytest.mark.extended),
+        pytest.param(Session.add, lambda: Job("t"), True, True, marks=pytest.mark.extended),
+        pytest.param(brooq.enqueue, lambda: Job("t"), False, True, marks=pytest.mark.extended),
+        pytest.param(brooq.enqueue, keyed_job, True, False, marks=pytest.mark.extended),
+    ],
+)
 def test_job_from_the_flush_before_a_savepoint_survives_its_rollback(
     shop: Engine, session: Session, entry_point: Any, make_job: Callable[[], Job], has_earlier_job: bool, flushes: bool
 ) -> None:

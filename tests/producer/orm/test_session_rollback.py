@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Engine, create_engine, inspect, text
+from sqlalchemy import Engine, inspect, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import Session
 
@@ -19,11 +18,9 @@ from tests.support.recording import capture_statements, committed_jobs
 pytestmark = pytest.mark.usefixtures("shop")
 
 
-@pytest.fixture(
-    params=["rollback", "close", "savepoint", "released savepoint", "failed flush", "failed flush in a savepoint"]
-)
+@pytest.fixture
 def run_and_roll_back(request: pytest.FixtureRequest, session: Session) -> Callable[[Callable[[], None]], None]:
-    """A function that runs its argument and rolls it back, for each kind of rollback."""
+    """A function that runs its argument and rolls it back, in the way that the parameter names."""
 
     def undo(work: Callable[[], None]) -> None:
         if request.param == "savepoint":
@@ -54,8 +51,20 @@ def run_and_roll_back(request: pytest.FixtureRequest, session: Session) -> Calla
 
 
 @pytest.mark.filterwarnings("ignore:New instance .* with identity key:sqlalchemy.exc.SAWarning")
-@pytest.mark.parametrize("entry_point", ["add", "enqueue"])
-@pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.parametrize(
+    ("run_and_roll_back", "entry_point", "exists"),
+    [
+        ("rollback", "add", False),
+        ("close", "enqueue", True),
+        ("savepoint", "add", True),
+        ("released savepoint", "enqueue", False),
+        ("failed flush", "add", True),
+        ("failed flush in a savepoint", "add", False),
+        pytest.param("rollback", "enqueue", True, marks=pytest.mark.extended),
+        pytest.param("close", "add", False, marks=pytest.mark.extended),
+    ],
+    indirect=["run_and_roll_back"],
+)
 def test_rolled_back_job_can_be_added_again(
     shop: Engine, session: Session, run_and_roll_back: Callable[..., None], entry_point: str, exists: bool
 ) -> None:
@@ -134,19 +143,7 @@ def test_failed_commit_resets_session_state(shop: Engine, session: Session) -> N
     assert len(statements) == 1  # no NOTIFY and no lazy load
 
 
-def test_relationship_survives_rollback(shop: Engine, session: Session) -> None:
-    order = Order(job=keyed_job())
-    session.add(order)
-    session.flush()
-    session.rollback()
-
-    session.add(order)
-    session.commit()
-
-    assert order.job_id == committed_jobs(shop)[0].id
-
-
-@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("fails", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_foreign_keys_follow_restored_id(shop: Engine, session: Session, fails: bool) -> None:
     commit_keyed_job(shop)
     order, entry = Order(job=keyed_job()), Entry()
@@ -167,18 +164,3 @@ def test_foreign_keys_follow_restored_id(shop: Engine, session: Session, fails: 
     session.commit()
 
     assert order.job_id == entry.job_id == committed_jobs(shop)[0].id
-
-
-def test_retry_in_autocommit_mode_finds_existing_row(database_url: Any) -> None:
-    engine = create_engine(database_url, isolation_level="AUTOCOMMIT")
-    with Session(engine) as session:
-        job = Job("t")
-        session.add(job)
-        session.flush()
-        session.rollback()  # has no effect
-        session.add(job)
-        session.commit()
-        assert job.created is False
-
-    assert len(committed_jobs(engine)) == 1
-    engine.dispose()

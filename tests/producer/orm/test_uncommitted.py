@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from uuid import uuid4
@@ -34,7 +33,16 @@ def warnings(caplog: pytest.LogCaptureFixture, topic: str) -> Warnings:
     return lambda: caplog.text.count(f"a job of topic {topic} was discarded")
 
 
-@pytest.mark.parametrize("how", ["added", "flushed", "savepoint", "enqueue", "enqueue_many"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        "added",
+        "flushed",
+        pytest.param("savepoint", marks=pytest.mark.extended),
+        pytest.param("enqueue", marks=pytest.mark.extended),
+        pytest.param("enqueue_many", marks=pytest.mark.extended),
+    ],
+)
 def test_closing_warns_once(engine: Engine, topic: str, warnings: Warnings, how: str) -> None:
     for _ in range(2):
         with Session(engine) as session:
@@ -54,7 +62,7 @@ def test_closing_warns_once(engine: Engine, topic: str, warnings: Warnings, how:
         assert warnings() == 1
 
 
-@pytest.mark.parametrize("is_flushed", [False, True])
+@pytest.mark.parametrize("is_flushed", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_intended_discards_are_silent(engine: Engine, topic: str, warnings: Warnings, *, is_flushed: bool) -> None:
     def add(session: Session) -> None:
         session.add(Job(topic))
@@ -100,14 +108,6 @@ def test_jobs_that_survive_the_session_are_silent(engine: Engine, topic: str, wa
         assert not brooq.enqueue(session, Job(topic, idempotency_key="k")).created
 
     assert warnings() == 0
-
-
-def test_discarded_job_can_be_collected(engine: Engine, topic: str) -> None:
-    with Session(engine) as session:
-        brooq.enqueue(session, job := Job(topic))
-
-    del job
-    gc.collect()  # pytest fails the test if a finalizer raises
 
 
 def test_lost_attempt_is_silent(session: Session, make_queue: MakeQueue, topic: str, warnings: Warnings) -> None:

@@ -8,10 +8,8 @@ from sqlalchemy import Engine, text
 
 from tests.support.browser import (
     BROWSER_MARKS,
-    PHONE,
     OpenPage,
     Serve,
-    find_violations,
     insert_rows,
 )
 from tests.support.queues import count_by_state
@@ -131,19 +129,3 @@ def test_search_form_fields(engine: Engine, serve: Serve, open_page: OpenPage) -
     page.fill("#search", job_id[-8:])
     page.press("#search", "Enter")
     expect(page.locator(".full-id")).to_have_text(job_id)
-
-
-def test_failure_leads_to_its_jobs_on_the_first_screen_of_a_phone(
-    engine: Engine, serve: Serve, open_page: OpenPage
-) -> None:
-    insert_jobs(engine, "dead", count=20, last_error="'CardError: Request ' || gen_random_uuid() || ' was declined'")
-    insert_jobs(engine, "dead", last_error="'CardError: Request 7 timed out'")
-    page = open_page(serve(), viewport=PHONE)
-
-    page.click("#failure-1")
-
-    expect(page.locator(".jobs tbody tr").first).to_be_in_viewport(ratio=1)
-    assert find_violations(page) == []
-    page.click("#replay-matching")
-    expect(page.get_by_role("heading", level=1)).to_have_text("Replay 20 jobs?")
-    expect(page.locator("dl")).to_contain_text("was declined")

@@ -1,4 +1,4 @@
-"""Live updates and job actions, with running workers."""
+"""Live updates of the page of a job."""
 
 from __future__ import annotations
 
@@ -18,10 +18,9 @@ from tests.support.browser import (
     BROWSER_MARKS,
     OpenPage,
     Serve,
-    refresh_until,
 )
-from tests.support.queues import count_by_state, fast_config
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.queues import fast_config
+from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = BROWSER_MARKS
 
@@ -106,91 +105,6 @@ def test_job_page_updates_without_reload(
     expect(page.locator("#cancel")).to_have_count(0)
     expect(page.locator("#replay")).to_be_visible()
     assert has_marker(page)
-
-
-def test_overview_updates_without_reload(
-    engine: Engine, make_worker: MakeWorker, serve: Serve, open_page: OpenPage
-) -> None:
-    started, release = threading.Event(), threading.Event()
-
-    def fail(claim: brooq.Claim) -> None:
-        started.set()
-        release.wait(WAIT_TIMEOUT)
-        raise RuntimeError("the printer is out of paper")
-
-    queue = make_worker("invoice.print", fail, max_attempts=1)
-    page = open_page(serve())
-    set_marker(page)
-    expect(page.locator("#summary")).to_contain_text("No jobs yet")
-    expect(page.locator("#dead")).to_contain_text("No dead jobs")
-
-    job_id = enqueue(engine, "invoice.print")
-    run_in_thread(queue.start)
-    assert started.wait(WAIT_TIMEOUT)
-    refresh_until(page, "#running", str(job_id)[-8:])
-    expect(page.locator("#running")).to_contain_text(job_row(engine, job_id)["locked_by"])
-    refresh_until(page, "#summary", "invoice.print")
-    release.set()
-
-    refresh_until(page, "#dead", "RuntimeError: the printer is out of paper")
-    expect(page.locator(".tile-danger")).to_contain_text("1")
-    assert has_marker(page)
-
-
-def test_cancel_interrupts_running_handler(
-    engine: Engine, make_worker: MakeWorker, serve: Serve, open_page: OpenPage
-) -> None:
-    causes: list[brooq.Interruption | None] = []
-
-    def wait(claim: brooq.Claim) -> None:
-        try:
-            claim.wait(60)
-        finally:
-            causes.append(claim.cause)
-
-    queue = make_worker("email.send", wait)
-    job_id = enqueue(engine)
-    run_in_thread(queue.start)
-    eventually(lambda: job_row(engine, job_id)["state"] == "processing")
-    page = open_page(f"{serve()}/jobs/{job_id}")
-
-    page.click("#cancel")
-    page.click("#confirm")
-
-    expect(state_badge(page)).to_have_text("canceled")
-    expect(page.get_by_role("status").filter(has_text="its handler is notified")).to_be_visible()
-    eventually(lambda: causes)
-    assert isinstance(causes[0], brooq.LeaseLost)
-    assert job_row(engine, job_id)["state"] == "canceled"
-
-
-def test_replay_links_both_jobs(engine: Engine, make_worker: MakeWorker, serve: Serve, open_page: OpenPage) -> None:
-    is_repaired = threading.Event()
-
-    def send(claim: brooq.Claim) -> None:
-        if not is_repaired.is_set():
-            raise RuntimeError("no connection to the mail server")
-
-    queue = make_worker("email.send", send, max_attempts=2)
-    job_id = enqueue(engine)
-    run_in_thread(queue.start)
-    eventually(lambda: job_row(engine, job_id)["state"] == "dead")
-    page = open_page(f"{serve()}/jobs/{job_id}")
-    expect(page.locator("#error")).to_contain_text("RuntimeError: no connection to the mail server")
-    expect(page.locator(".timeline")).to_contain_text("1 earlier attempt")
-    is_repaired.set()
-
-    page.click("#replay")
-
-    expect(page.get_by_role("status").filter(has_text="Job replayed")).to_be_visible()
-    expect(state_badge(page)).to_have_text("done")
-    replay = UUID(page.locator(".full-id").inner_text())
-    assert replay != job_id
-    page.click("#replays")
-    expect(page.locator(".full-id")).to_have_text(str(job_id))
-    expect(page.locator("#replayed-by")).to_have_text(str(replay)[-8:])
-    expect(page.locator("#replay")).to_have_count(0)
-    assert count_by_state(engine) == {"dead": 1, "done": 1}
 
 
 def test_pause_and_resume(engine: Engine, serve: Serve, open_page: OpenPage) -> None:

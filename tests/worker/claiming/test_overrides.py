@@ -5,111 +5,26 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.claiming import search
-from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
-from tests.support.queues import MakeQueue, add_jobs, count_by_state
+from tests.support.lease_log import LeaseLog
+from tests.support.limited_topics import BLOCK, SEARCH, Start, assert_stays_at, execute, set_limits, wait_for_states
+from tests.support.queues import add_jobs, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, assert_faster, eventually
+from tests.support.waiting import assert_faster, eventually
 
-Start = Callable[..., brooq.Queue]
-BLOCK: Final = """'"block"'::jsonb"""
-SEARCH: Final = "(since)s"
-
-
-@pytest.fixture
-def release(make_queue: MakeQueue) -> Iterator[threading.Event]:
-    """Ends the handlers of jobs whose payload is ``"block"``."""
-    released = threading.Event()
-    yield released
-    released.set()
-
-
-@pytest.fixture
-def start(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> Start:
-    """Starts a worker for ``t`` and ``plain``. It polls too rarely for that to help a test."""
-    execute(engine, LEASE_LOG_DDL)
-
-    def handle(claim: brooq.Claim) -> None:
-        if claim.payload == "block":
-            release.wait(WAIT_TIMEOUT)
-
-    def start_worker(options: dict[str, Any], handler: Callable[..., Any] = handle, **settings: Any) -> brooq.Queue:
-        queue = make_queue(engine, **{"poll_interval": "1h", **settings})
-        queue.register("t", handler, **options)
-        queue.register("plain", handle)
-        queue.start()
-        return queue
-
-    return start_worker
-
-
-@pytest.fixture
-def frequent_searches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(search, "OVERRIDE_INTERVAL", 0.02)
-
-
-def execute(engine: Engine, statement: str) -> list[Any]:
-    with engine.begin() as connection:
-        result = connection.execute(text(statement))
-        return list(result) if result.returns_rows else []
-
-
-def set_limits(engine: Engine, **limits: Any) -> None:
-    with engine.begin() as connection:
-        brooq.set_limits(connection, "t", **limits)
+pytestmark = pytest.mark.extended
 
 
 def override_silently(engine: Engine, rate_limit: str = "NULL", global_concurrency: str = "NULL") -> None:
     """Replace the override as another process would for a worker that gets no notifications."""
     values = f"'t', {rate_limit}, {global_concurrency}"
     execute(engine, f"DELETE FROM brooq_override; INSERT INTO brooq_override VALUES ({values})")
-
-
-def wait_for_states(engine: Engine, **states: int) -> None:
-    eventually(lambda: count_by_state(engine) == states, message=f"the states never became {states}")
-
-
-def assert_stays_at(engine: Engine, **states: int) -> None:
-    wait_for_states(engine, **states)
-    await_statements(engine, SEARCH)
-    assert count_by_state(engine) == states
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("frequent_searches")
-@pytest.mark.parametrize(
-    ("declared", "override", "running"),
-    [
-        ({}, {"global_concurrency": 2}, 2),
-        ({}, {"rate_limit": "1/h"}, 1),
-        ({"global_concurrency": 1}, {"global_concurrency": 3}, 3),
-        ({"global_concurrency": 2, "rate_limit": "1/h"}, {"rate_limit": "1000/s"}, 2),
-        ({"global_concurrency": 1, "rate_limit": "1/h", "rate_burst": 3}, {"global_concurrency": 4}, 3),
-        ({"rate_limit": "100/s", "rate_burst": 50, "attempt_timeout": "never"}, {"rate_limit": "1/h"}, 1),
-        ({"local_concurrency": 1}, {"global_concurrency": 5}, 2),
-        ({"key_concurrency": 3}, {"global_concurrency": 5}, 3),
-    ],
-    ids=str,
-)
-def test_first_claim_obeys_the_override_and_the_other_limits(
-    engine: Engine, start: Start, declared: dict[str, Any], override: dict[str, Any], running: int
-) -> None:
-    insert_jobs(engine, "pending", count=8, payload=BLOCK)
-    set_limits(engine, **override)
-
-    start(declared, workers=8)
-    start(declared, workers=8, prefetch=100)
-
-    assert_stays_at(engine, processing=running, pending=8 - running)
-    assert len(LeaseLog(engine).claims) == running
 
 
 @pytest.mark.usefixtures("frequent_searches")
@@ -125,9 +40,7 @@ def test_idle_worker_obeys_with_the_next_job(engine: Engine, start: Start) -> No
 
 
 @pytest.mark.usefixtures("frequent_searches")
-@pytest.mark.parametrize(
-    "settings", [{"prefetch": "auto"}, pytest.param({"prefetch": 100}, marks=pytest.mark.slow)], ids=str
-)
+@pytest.mark.parametrize("settings", [{"prefetch": "auto"}, {"prefetch": 100}], ids=str)
 def test_topic_is_throttled_at_full_speed_and_released_again(
     engine: Engine, start: Start, settings: dict[str, Any]
 ) -> None:
@@ -171,7 +84,6 @@ def test_busy_worker_returns_prefetched_jobs(engine: Engine, start: Start, relea
     assert execute(engine, f"SELECT max(jobs) FROM ({running}) log WHERE change = 1 AND payload IS NOT NULL") == [(1,)]
 
 
-@pytest.mark.slow
 def test_worker_that_waits_for_a_token_obeys_in_time(engine: Engine, start: Start) -> None:
     def obey() -> float:
         execute(engine, "TRUNCATE job, brooq_limit, brooq_override")
@@ -235,23 +147,6 @@ def test_invalid_value_is_ignored(
     assert warning.startswith("ignoring an invalid value in the override of t: ")
 
 
-@pytest.mark.slow
-@pytest.mark.usefixtures("frequent_searches")
-def test_idle_worker_does_not_poll_for_overrides(engine: Engine, start: Start) -> None:
-    set_limits(engine, rate_limit="1/h")
-    insert_jobs(engine, "pending")
-    start({}, wakeup="poll")
-    wait_for_states(engine, done=1)
-
-    def is_quiet() -> bool:
-        with capture_statements(engine) as statements:
-            await_statements(engine, "requeue_limit", 5)
-        return not any("brooq_override" in statement for statement in statements)
-
-    eventually(is_quiet)  # the slower a search was, the later comes the full one that ends the searches
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("frequent_searches")
 def test_frequent_changes_lose_no_job(engine: Engine, start: Start, caplog: pytest.LogCaptureFixture) -> None:
     ran: list[object] = []

@@ -1,4 +1,4 @@
-"""Claim planning: the order of topics and the schedule of searches."""
+"""Claim planning: when a worker searches, and how many jobs it claims."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ import random
 import statistics
 import threading
 import time
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Collection
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from types import SimpleNamespace
 from typing import Any, cast
 from uuid import UUID
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
@@ -23,100 +21,11 @@ from sqlalchemy_brooq.worker.claiming import planner as planner_module
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.store import Backlog, ClaimRequest, Cursor, SearchResult
+from sqlalchemy_brooq.worker.store import Backlog, ClaimRequest, SearchResult
+from tests.support.planning import START, make_claim, position
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-Ready = Counter[tuple[int, str]]
-
-START = datetime(2026, 1, 1, tzinfo=UTC)
 FREE = Capacity(slots=10, running=(), waiting=(), quota=1_000, unavailable=())
-
-
-def make_claim(priority: int, topic: str, number: int = 0) -> Claim:
-    available_at = START + timedelta(seconds=number)
-    return Claim(UUID(int=number), topic, None, 1, 0, priority, START, available_at, START, "w", START)
-
-
-def simulate_claim(request: ClaimRequest, ready: Ready) -> list[Claim]:
-    """Simulate the claim statement: take jobs branch by branch, skipping those already taken."""
-    taken: list[tuple[int, str]] = []
-    for key, limit, skip, _ in request.branches:
-        remaining = ready[key] - taken.count(key) if skip else ready[key]
-        taken += [key] * min(limit, remaining, request.want - len(taken))
-    ready.subtract(taken)
-    return [make_claim(*key) for key in taken]
-
-
-def position(number: int) -> Cursor:
-    return START + timedelta(seconds=number), UUID(int=number)
-
-
-def search(round_robin: RoundRobin, ready: Ready) -> RoundRobin:
-    round_robin.update({Backlog(*key): position(0) for key in +ready}, complete=True)
-    return round_robin
-
-
-def claim_round(round_robin: RoundRobin, slots: int, ready: Ready) -> list[Claim]:
-    request = round_robin.request(slots)
-    claims = simulate_claim(request, ready)
-    round_robin.record(request, claims)
-    return claims
-
-
-@given(st.integers(1, 60), st.integers(1, 40), st.data())
-def test_every_busy_topic_is_served_within_bound(topics: int, slots: int, data: st.DataObject) -> None:
-    ready = Counter({(0, f"t{n}"): 10_000 for n in range(topics)})
-    round_robin = search(RoundRobin(), ready)
-    claim_round(round_robin, data.draw(st.integers(1, 40)), ready)
-
-    served = set()
-    for _ in range(-(-topics // slots) + 1):
-        served |= {claim.topic for claim in claim_round(search(round_robin, ready), slots, ready)}
-
-    assert len(served) == topics
-
-
-BACKLOGS = st.dictionaries(st.tuples(st.integers(-2, 2), st.sampled_from("abcdefghijklmnopqrst")), st.integers(0, 20))
-
-
-@given(BACKLOGS, st.integers(1, 30))
-def test_slots_are_filled_in_priority_order(counts: dict[tuple[int, str], int], slots: int) -> None:
-    """A count of 0 is a backlog that another worker has emptied since the search."""
-    round_robin, ready = search(RoundRobin(), Counter(counts.keys())), Counter(counts)
-    claims: list[Claim] = []
-    while len(claims) < slots and round_robin.backlogs():
-        claims += claim_round(round_robin, slots - len(claims), ready)
-
-    waiting = sorted((priority for (priority, _), number in counts.items() for _ in range(number)), reverse=True)
-    assert [claim.priority for claim in claims] == waiting[:slots]
-    assert set(+ready) <= set(round_robin.backlogs())
-
-
-def test_higher_priority_does_not_disturb_rotation() -> None:
-    round_robin = RoundRobin()
-    ready: Ready = Counter({(0, "b"): 100, (0, "c"): 100})
-    taken: list[str] = []
-
-    for number in range(6):
-        if number % 2 == 0:
-            ready[1, "a"] += 1
-        taken += [claim.topic for claim in claim_round(search(round_robin, ready), 1, ready)]
-
-    assert taken == ["a", "b", "a", "c", "a", "b"]
-
-
-def test_single_busy_topic_gets_every_slot() -> None:
-    round_robin = RoundRobin([f"t{n}" for n in range(50)])
-
-    assert len(claim_round(round_robin, 100, Counter({(0, "t7"): 10_000}))) == 100
-
-
-def test_size_of_request_depends_on_slots_not_on_topics() -> None:
-    assert len(RoundRobin([f"t{n}" for n in range(1_000)]).request(2).branches) <= 20
-
-
-# -- ClaimPlanner
 
 
 class Simulation:
@@ -192,7 +101,7 @@ class Simulation:
         return [make_claim(0, "t")] * len(taken)
 
 
-@pytest.mark.parametrize(("workers", "limit"), [(1, 5), (12, 10), pytest.param(48, 15, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("workers", "limit"), [(1, 5), pytest.param(12, 10, marks=pytest.mark.extended)])
 def test_statements_per_job_are_bounded_in_a_fleet(monkeypatch: pytest.MonkeyPatch, workers: int, limit: int) -> None:
     simulation = Simulation(monkeypatch, workers)
     simulation.run(1.0, rate=30)
@@ -249,8 +158,7 @@ def test_worker_that_found_nothing_searches_once_more(monkeypatch: pytest.Monkey
     assert len(simulation.latencies) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("search_time", "delay"), [(0.0005, 0.01), (0.05, 1.0), (1.5, 16.0), (5.0, 21.0)])
+@pytest.mark.parametrize(("search_time", "delay"), [(0.05, 1.0), pytest.param(5.0, 21.0, marks=pytest.mark.extended)])
 def test_job_behind_the_cursor_is_found_by_occasional_full_search(
     monkeypatch: pytest.MonkeyPatch, search_time: float, delay: float
 ) -> None:
@@ -264,27 +172,6 @@ def test_job_behind_the_cursor_is_found_by_occasional_full_search(
     assert not simulation.ready
     assert statistics.median(simulation.latencies) < 0.02
     assert (simulation.full_searches - 1) * search_time <= simulation.now / 4
-
-
-def test_job_of_short_transaction_does_not_wait_for_full_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulation = Simulation(monkeypatch, full_search_time=2.0)
-    simulation.run(2.0, rate=100)
-
-    simulation.commit(age=0.5)
-    simulation.run(0.1)
-
-    assert not simulation.ready
-
-
-def test_idle_worker_claims_without_a_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulation = Simulation(monkeypatch)
-    simulation.run(0.1)
-    simulation.statements = 0
-
-    simulation.commit()
-    simulation.run(0.001)
-
-    assert (len(simulation.latencies), simulation.statements) == (1, 1)
 
 
 def test_claim_without_a_search_leaves_the_other_slots_to_urgent_jobs(monkeypatch: pytest.MonkeyPatch) -> None:

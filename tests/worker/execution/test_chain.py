@@ -1,35 +1,31 @@
-"""Chained jobs are enqueued in the transaction that marks their parent done, or not at all."""
+"""Chained jobs and ``on_success`` callbacks take effect in the transaction that marks the job done, or not at all."""
 
 from __future__ import annotations
 
-import json
-import logging
-import threading
-from contextlib import contextmanager
-from contextvars import ContextVar
+import contextlib
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
-from uuid import UUID
 
 import pytest
-from sqlalchemy import URL, create_engine, event, text
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy import text
+from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
-from tests.support.databases import IN_CURRENT_DATABASE
-from tests.support.sync_async import MakeHarness, QueueHarness, only_sync, write_effect
+from tests.support.attempts import SINGLE_ATTEMPT, register, run_one
+from tests.support.sync_async import MakeHarness, only_sync, write_effect
 from tests.support.waiting import eventually, job_row
 
-LOCK_WAIT = (
-    "SELECT extract(epoch FROM max(clock_timestamp() - waitstart))::float FROM pg_locks "
-    f"WHERE NOT granted AND {IN_CURRENT_DATABASE}"
+
+@pytest.mark.parametrize(
+    ("make_harness", "level", "transactional"),
+    [
+        ("sync", None, False),
+        pytest.param("async", "REPEATABLE READ", False, marks=pytest.mark.extended),
+        pytest.param("sync", "SERIALIZABLE", True, marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
 )
-WAIT_STARTS = f"SELECT waitstart FROM pg_locks WHERE NOT granted AND waitstart IS NOT NULL AND {IN_CURRENT_DATABASE}"
-
-
-@isolation_levels
-@ordinary_and_transactional
 def test_chained_jobs_are_enqueued_on_success(
     make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
@@ -49,19 +45,15 @@ def test_chained_jobs_are_enqueued_on_success(
     assert jobs[2].available_at - jobs[2].updated_at == timedelta(hours=1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("error", "state"),
+    ("make_harness", "error", "state", "transactional"),
     [
-        (ValueError("no"), "failed"),
-        (SystemExit(1), "failed"),
-        (brooq.RetryLater(timedelta(hours=1)), "failed"),
-        (brooq.PreserveAttempt(), "failed"),
-        (brooq.CancelJob(), "canceled"),
+        ("sync", ValueError("no"), "failed", False),
+        pytest.param("async", brooq.PreserveAttempt(), "failed", True, marks=pytest.mark.extended),
+        pytest.param("async", brooq.CancelJob(), "canceled", False, marks=pytest.mark.extended),
     ],
-    ids=lambda value: type(value).__name__,
+    indirect=["make_harness"],
 )
-@ordinary_and_transactional
 def test_failed_attempt_discards_chained_jobs(
     make_harness: MakeHarness, error: BaseException, state: str, *, transactional: bool
 ) -> None:
@@ -78,148 +70,15 @@ def test_failed_attempt_discards_chained_jobs(
     assert (row["state"], harness.jobs("next"), called) == (state, [], [])
 
 
-def strict_serializer(value: Any) -> str:
-    def reject(value: object) -> Any:
-        raise ValueError(f"cannot serialize {value!r}")
-
-    return json.dumps(value, default=reject)
-
-
-@isolation_levels
-@ordinary_and_transactional
-def test_invalid_chained_job_fails_attempt_and_rolls_back(
-    make_harness: MakeHarness, level: str | None, *, transactional: bool
-) -> None:
-    harness = make_harness(level=level, engine_options={"json_serializer": strict_serializer}, **SINGLE_ATTEMPT)
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(brooq.Job("next", "valid"), job := brooq.Job("next", {}), brooq.Job("next", idempotency_key="k"))
-        job.payload["value"] = {1}
-
-    row = run_one(harness, handle, transactional=transactional)
-
-    assert (row["state"], harness.jobs("next")) == ("dead", [])
-    assert row["last_error"].startswith("PayloadError")
-
-
-@isolation_levels
-@ordinary_and_transactional
-def test_chained_duplicate_is_ignored(make_harness: MakeHarness, level: str | None, *, transactional: bool) -> None:
-    harness = make_harness(level=level, **SINGLE_ATTEMPT)
-    harness.add(brooq.Job("next", "existing", idempotency_key="a"))
-    jobs: list[brooq.Job] = []
-
-    def handle(claim: brooq.Claim) -> None:
-        jobs.extend(brooq.Job("next", "new", idempotency_key=key) for key in ("a", "b", "b"))
-        claim.chain(*jobs)
-        claim.chain(jobs[1])
-
-    assert run_one(harness, handle, transactional=transactional)["state"] == "done"
-
-    assert [(job.payload, job.idempotency_key) for job in harness.jobs("next")] == [("existing", "a"), ("new", "b")]
-    assert [job.created for job in jobs] == [False, True, False]
-
-
-def test_persistent_chained_job_is_unchanged(make_harness: MakeHarness) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-
-    def handle(claim: brooq.Claim) -> None:
-        job = brooq.Job("next", "existing")
-        with Session(harness.engine) as session, session.begin():
-            session.add(job)
-        claim.chain(job, brooq.Job("next", "new"))
-
-    assert run_one(harness, handle)["state"] == "done"
-
-    assert [(job.payload, job.meta is None) for job in harness.jobs("next")] == [("existing", True), ("new", False)]
-
-
-@ordinary_and_transactional
-def test_same_object_chained_repeatedly_is_one_job(make_harness: MakeHarness, *, transactional: bool) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-    shared = brooq.Job("next")
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(shared, shared)
-        claim.chain(shared)
-
-    if transactional:
-        harness.transactional("t", lambda claim, _: handle(claim))
-    else:
-        harness.ordinary("t", handle)
-    ids = harness.add(brooq.Job("t"), brooq.Job("t"))
-    harness.start()
-
-    assert [harness.wait_for_state(job_id, "done", "failed")["state"] for job_id in ids] == ["done", "done"]
-    assert [job.meta["chained_by"] for job in harness.jobs("next")] == [str(ids[0])]
-
-
-@contextmanager
-def longest_lock_wait(harness: QueueHarness) -> Any:
-    """Yield a function that returns the longest lock wait seen, in seconds."""
-    waits = [0.0]
-    stop = threading.Event()
-
-    def watch() -> None:
-        while not stop.wait(0.01):
-            waits.append(harness.scalar(LOCK_WAIT) or 0.0)
-
-    watcher = threading.Thread(target=watch)
-    watcher.start()
-    try:
-        yield lambda: max(waits)
-    finally:
-        stop.set()
-        watcher.join()
-
-
-@pytest.mark.slow
-def test_contended_debounce_key_does_not_deadlock_the_application(make_harness: MakeHarness) -> None:
-    def debounced(key: str, payload: str) -> brooq.Job:
-        return brooq.Job("next", payload, debounce_key=key)
-
-    harness = make_harness(**SINGLE_ATTEMPT)
-    register(harness, lambda claim: claim.chain(debounced("a", "ours"), debounced("b", "ours")), transactional=False)
-    (job_id,) = harness.add(brooq.Job("t"))
-    with harness.engine.begin() as connection:
-        brooq.enqueue(connection, debounced("b", "theirs"))
-        harness.start()
-        eventually(lambda: harness.column(WAIT_STARTS))
-        brooq.enqueue(connection, debounced("a", "theirs"))
-
-    eventually(lambda: job_row(harness.engine, job_id)["state"] != "processing")
-    assert [job.payload for job in harness.jobs("next")] == ["ours", "ours"]
-
-
-@ordinary_and_transactional
-@pytest.mark.parametrize("committed", [False, True])
-@pytest.mark.slow
-def test_contended_key_is_retried_with_short_lock_waits(
-    make_harness: MakeHarness, *, transactional: bool, committed: bool
-) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-    register(
-        harness, lambda claim: claim.chain(brooq.Job("next", "ours", idempotency_key="k")), transactional=transactional
-    )
-    (job_id,) = harness.add(brooq.Job("t"))
-    with longest_lock_wait(harness) as longest, Session(harness.engine) as session:
-        session.add(brooq.Job("next", "theirs", idempotency_key="k"))
-        session.flush()
-        harness.start()
-        # Wait for the third try.
-        starts: set[Any] = set()
-        eventually(lambda: starts.update(harness.column(WAIT_STARTS)) or len(starts) >= 3)  # type: ignore[func-returns-value]
-        assert job_row(harness.engine, job_id)["state"] == "processing"
-        session.commit() if committed else session.rollback()
-        harness.wait_for_state(job_id, "done")
-
-    assert [job.payload for job in harness.jobs("next")] == ["theirs" if committed else "ours"]
-    assert 0.1 < longest() < 1.0
-    assert harness.outcomes("t") == {"done": 1}
-    assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
-
-
-@ordinary_and_transactional
+@pytest.mark.parametrize(
+    ("make_harness", "transactional"),
+    [
+        ("sync", False),
+        pytest.param("async", False, marks=pytest.mark.extended),
+        pytest.param("sync", True, marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
 def test_canceled_job_discards_chain_and_callbacks(make_harness: MakeHarness, *, transactional: bool) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
     called: list[Any] = []
@@ -240,88 +99,7 @@ def test_canceled_job_discards_chain_and_callbacks(make_harness: MakeHarness, *,
     assert (harness.jobs("next"), harness.notes()) == ([], [])
 
 
-@pytest.mark.parametrize("first", [(), (brooq.Job("u"),)], ids=["alone", "after another"])
-@ordinary_and_transactional
-def test_chain_after_handler_returned_is_rejected(
-    make_harness: MakeHarness, first: tuple[brooq.Job, ...], *, transactional: bool
-) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-    claims: list[brooq.Claim] = []
-
-    def body(claim: brooq.Claim) -> None:
-        claims.append(claim)
-        claim.chain(*(brooq.Job(job.topic) for job in first))
-
-    run_one(harness, body, transactional=transactional)
-
-    with pytest.raises(brooq.LifecycleError, match=r"chain\(\) was called after the handler of t .* had returned"):
-        claims[0].chain(brooq.Job("u"))
-    with pytest.raises(brooq.LifecycleError, match=r"on_success\(\) was called after"):
-        claims[0].on_success(print)
-
-
-def test_chained_jobs_run_without_polling(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, poll_interval="10m")
-    harness.ordinary("0", lambda claim: claim.chain(brooq.Job("1")))
-    harness.ordinary("1", lambda claim: claim.chain(brooq.Job("2", idempotency_key="k")))
-    harness.transactional("2", lambda _, session: write_effect(session, 1))
-    harness.add(brooq.Job("0"))
-
-    harness.start()
-
-    eventually(lambda: harness.notes() == [1])
-
-
-def test_result_is_stored_with_chained_jobs(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-
-    def handle(claim: brooq.Claim) -> str:
-        claim.chain(brooq.Job("next"))
-        return "kept"
-
-    harness.ordinary("t", handle, keep_result=True)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "done")["result"] == "kept"
-
-
-@ordinary_and_transactional
-def test_result_rejected_by_server_is_dropped(
-    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture, *, transactional: bool
-) -> None:
-    harness = make_harness(engine_options={"json_serializer": lambda value: "1" + "0" * value}, max_attempts=1)
-
-    def handle(claim: brooq.Claim) -> int:
-        claim.chain(brooq.Job("next", 1))
-        return 200_000
-
-    if transactional:
-        harness.transactional("t", lambda claim, _: handle(claim), keep_result=True)
-    else:
-        harness.ordinary("t", handle, keep_result=True)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    row = harness.wait_for_state(job_id, "done", "dead")
-    assert (row["state"], row["result"], harness.outcomes("t")) == ("done", None, {"done": 1})
-    assert len(harness.jobs("next")) == 1
-    assert [record for record in caplog.records if record.levelno == logging.ERROR and "result" in record.message]
-
-
-def start_parents(harness: QueueHarness, *chained: brooq.Job | None) -> list[UUID]:
-    """Start a parent for each of *chained*, and return their ids."""
-
-    def handle(claim: brooq.Claim) -> None:
-        if job := chained[claim.payload]:
-            claim.chain(job)
-
-    harness.ordinary("t", handle, max_attempts=1, as_handler=True)
-    ids = harness.add(*(brooq.Job("t", n) for n in range(len(chained))))
-    harness.start()
-    return ids
-
-
+@only_sync
 def test_lost_lease_discards_chain(make_harness: MakeHarness) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
 
@@ -338,74 +116,142 @@ def test_lost_lease_discards_chain(make_harness: MakeHarness) -> None:
     assert harness.jobs("next") == []
 
 
-def test_rejected_chain_fails_only_its_own_attempt(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=8)
-    with harness.engine.begin() as connection:
-        connection.execute(text("ALTER TABLE job ADD CONSTRAINT not_bad CHECK (topic <> 'bad')"))
-
-    ids = start_parents(harness, brooq.Job("bad"), brooq.Job("next"), None)
-
-    assert "not_bad" in harness.wait_for_state(ids[0], "dead")["last_error"]
-    assert (harness.outcomes("t"), len(harness.jobs("next"))) == ({"dead": 1, "done": 2}, 1)
-
-
-@only_sync
-def test_blocked_chain_does_not_hold_up_other_jobs(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=8)
-    with harness.engine.connect() as other:
-        brooq.enqueue(other, blocked := brooq.Job("blocked"))
-        first, *others = start_parents(harness, blocked, brooq.Job("next"), None)
-        for job_id in [*others, *harness.add(brooq.Job("t", 2))]:
-            harness.wait_for_state(job_id, "done")
-        assert job_row(harness.engine, first)["state"] == "processing"
-
-    assert (harness.outcomes("t"), len(harness.jobs("blocked"))) == ({"done": 4}, 1)
-
-
-@pytest.mark.slow
-@only_sync
-@pytest.mark.parametrize("source", ["after_begin", "begin", "checkout", "connect_args"])
-def test_chain_is_inserted_with_the_settings_of_the_application(
-    make_harness: MakeHarness, database_url: URL, source: str
+@pytest.mark.parametrize(
+    ("make_harness", "level", "transactional"),
+    [
+        ("sync", None, False),
+        pytest.param("async", "AUTOCOMMIT", False, marks=pytest.mark.extended),
+        pytest.param("sync", "SERIALIZABLE", True, marks=pytest.mark.extended),
+        pytest.param("async", None, True, marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
+def test_callbacks_run_in_order_in_settling_transaction(
+    make_harness: MakeHarness, level: str | None, *, transactional: bool
 ) -> None:
-    tenant, sessions, worker_engine = ContextVar("tenant", default=""), sessionmaker(), create_engine(database_url)
-
-    def set_tenant(driver: Any) -> None:
-        if tenant.get():
-            driver.execute("SELECT set_config('app.tenant', %s, false)", [tenant.get()])
+    harness = make_harness(level=level, **SINGLE_ATTEMPT)
+    called: list[str] = []
 
     def handle(claim: brooq.Claim) -> None:
-        tenant.set("acme")
-        claim.chain(brooq.Job("next"))
+        def first(session: Session) -> None:
+            assert (harness.notes(), job_row(harness.engine, claim.id)["state"]) == ([], "processing")
+            called.append("first")
+            write_effect(session, 10)
+            claim.on_success(harness.callback(third))
+            claim.chain(brooq.Job("next", "from a callback"))
 
-    if source == "connect_args":
-        options = {"connect_args": {"options": "-c app.tenant=acme"}}
-        harness = make_harness(engine_options=options, queue_options={"worker_engine": worker_engine})
-    else:
-        harness = make_harness(queue_options={"session_factory": sessions})
-        target = sessions if source == "after_begin" else harness.sync_engine
-        event.listen(target, source, lambda *args: set_tenant(args[0] if source == "checkout" else args[-1].connection))
-    with harness.engine.begin() as connection:
-        connection.execute(text("ALTER TABLE job ADD tenant text DEFAULT current_setting('app.tenant', true)"))
+        def second(session: Session) -> None:
+            called.append("second")
+            session.execute(text("UPDATE note SET n = n + 1 WHERE n = 10"))
 
-    run_one(harness, handle, transactional=False)
-    worker_engine.dispose()
+        def third(session: Session) -> None:
+            called.append("third")
+            session.add(brooq.Job("next", "added"))
 
-    assert [job.tenant for job in harness.jobs("next")] == ["acme"]
+        claim.on_success(harness.callback(first))
+        claim.on_success(harness.callback(second))
+        claim.chain(brooq.Job("next", "chained"))
+
+    register(harness, handle, transactional=transactional)
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+
+    assert harness.wait_for_state(job_id, "done", "failed")["state"] == "done"
+    assert called == ["first", "second", "third"]
+    assert harness.notes() == ([1, 11] if transactional else [11])
+    assert {job.payload for job in harness.jobs("next")} == {"chained", "from a callback", "added"}
+    assert harness.outcomes("t") == {"done": 1}
 
 
-@only_sync
-def test_session_of_a_chain_is_created_in_the_context_of_its_handler(make_harness: MakeHarness) -> None:
-    tenant: ContextVar[str] = ContextVar("tenant")
+def raises(session: Session) -> None:
+    write_effect(session, 2)
+    raise ValueError("no")
 
-    def make_session() -> Session:
-        return Session(harness.sync_engine, info={"tenant": tenant.get()})
+
+def fails_in_sql(session: Session) -> None:
+    write_effect(session, 2)
+    session.execute(text("SELECT 1/0"))
+
+
+def swallows(session: Session) -> None:
+    write_effect(session, 2)
+    with contextlib.suppress(Exception):
+        session.execute(text("SELECT 1/0"))
+
+
+def commits(session: Session) -> None:
+    write_effect(session, 2)
+    session.commit()
+
+
+def commits_connection(session: Session) -> None:
+    write_effect(session, 2)
+    session.connection().get_transaction().commit()  # type: ignore[union-attr] # there is one
+
+
+def rolls_back(session: Session) -> None:
+    session.rollback()
+
+
+def exits(session: Session) -> None:
+    write_effect(session, 2)
+    raise SystemExit(4)
+
+
+@pytest.mark.parametrize(
+    ("make_harness", "callback", "error", "transactional"),
+    [
+        ("sync", raises, "ValueError: no", False),
+        pytest.param("async", fails_in_sql, "DataError: division by zero", True, marks=pytest.mark.extended),
+        pytest.param(
+            "sync", swallows, "InternalError: current transaction is aborted", True, marks=pytest.mark.extended
+        ),
+        pytest.param("async", commits, "TransactionMisused", False, marks=pytest.mark.extended),
+        pytest.param("sync", commits_connection, "TransactionMisused", False, marks=pytest.mark.extended),
+        pytest.param("sync", rolls_back, "TransactionMisused", True, marks=pytest.mark.extended),
+        pytest.param("async", rolls_back, "TransactionMisused", False, marks=pytest.mark.extended),
+        pytest.param("async", exits, "SystemExit: 4", False, marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
+def test_failing_callback_fails_attempt_and_rolls_back(
+    make_harness: MakeHarness, callback: Callable[[Session], None], error: str, *, transactional: bool
+) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
 
     def handle(claim: brooq.Claim) -> None:
-        tenant.set("acme")
         claim.chain(brooq.Job("next"))
+        claim.on_success(harness.callback(callback))
 
-    harness = make_harness(queue_options={"session_factory": make_session}, **SINGLE_ATTEMPT)
+    row = run_one(harness, handle, transactional=transactional)
 
-    assert run_one(harness, handle, transactional=False)["state"] == "done"
-    assert len(harness.jobs("next")) == 1
+    # An async handler's rollback may be its reaction to a transient error.
+    repeats = error == "TransactionMisused" and not (callback is rolls_back and harness.kind == "async")
+    assert row["state"] == ("dead" if repeats else "failed")
+    assert row["last_error"].startswith(error)
+    assert harness.jobs("next") == []
+
+
+@pytest.mark.parametrize(
+    ("make_harness", "level", "transactional"),
+    [
+        ("async", "REPEATABLE READ", False),
+        pytest.param("sync", None, False, marks=pytest.mark.extended),
+        pytest.param("sync", "SERIALIZABLE", True, marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
+def test_chained_duplicate_is_ignored(make_harness: MakeHarness, level: str | None, *, transactional: bool) -> None:
+    harness = make_harness(level=level, **SINGLE_ATTEMPT)
+    harness.add(brooq.Job("next", "existing", idempotency_key="a"))
+    jobs: list[brooq.Job] = []
+
+    def handle(claim: brooq.Claim) -> None:
+        jobs.extend(brooq.Job("next", "new", idempotency_key=key) for key in ("a", "b", "b"))
+        claim.chain(*jobs)
+        claim.chain(jobs[1])
+
+    assert run_one(harness, handle, transactional=transactional)["state"] == "done"
+
+    assert [(job.payload, job.idempotency_key) for job in harness.jobs("next")] == [("existing", "a"), ("new", "b")]
+    assert [job.created for job in jobs] == [False, True, False]

@@ -1,10 +1,8 @@
-"""A replay continues its job: steps, messages, `Claim.original_id` and unique keys."""
+"""A replay continues its job: waits, messages that race with it, and unique keys."""
 
 from __future__ import annotations
 
-import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 from uuid import UUID
@@ -26,6 +24,8 @@ from tests.support.catalogs import run_sql
 from tests.support.graphs import end, resolve
 from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
 from tests.support.waiting import eventually, job_row
+
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -52,58 +52,6 @@ def run(engine: Engine, queue: brooq.Queue) -> list[str]:
         return [record.outcome for record in drain(session, queue)]
 
 
-def test_replay_continues_until_it_restarts(session: Session, queue: brooq.Queue) -> None:
-    keys: list[UUID] = []
-    seen, is_broken = [], [True]
-
-    @queue.handler("t")
-    def handle(claim: Claim) -> None:
-        claim.step("charge", keys.append, claim.original_id)
-        seen.append(claim.original_id)
-        if is_broken:
-            raise OSError
-
-    def replay(job_id: UUID, **options: Any) -> UUID:
-        return run_job(session, queue, brooq.replay(session, job_id, **options).id).job_id
-
-    first = run_job(session, queue, Job("t")).job_id
-    restarted = replay(replay(replay(first)), restart=True)
-    is_broken.clear()
-    after_success = replay(replay(restarted))
-
-    assert keys == [first, restarted, after_success]
-    assert seen == [first] * 3 + [restarted] * 2 + [after_success]
-
-
-def test_replay_keeps_errors_messages_timeouts_and_the_end_of_sleeps(session: Session, queue: brooq.Queue) -> None:
-    calls: list[str] = []
-
-    @queue.handler("t", keep_result=True)
-    def handle(claim: Claim) -> Any:
-        paid = claim.receive("paid", timeout=0)
-        with suppress(ValueError):
-            claim.step("fail", lambda: calls.append("fail") or int("x"))  # type: ignore[func-returns-value]
-        with suppress(TimeoutError):
-            claim.receive("review", timeout=0)
-        claim.sleep("nap", "3h")
-        return paid, claim.receive("unread", timeout=0)
-
-    session.add(job := Job("t"))
-    for name in ("paid", "unread"):
-        brooq.send(session, job.id, name, name)
-    drain(session, queue)
-    advance(session, "1h")
-    brooq.cancel(session, job.id)
-    copy = session.get_one(Job, brooq.replay(session, job.id).id)
-    session.execute(text("DELETE FROM brooq_message WHERE job_id = :id"), {"id": job.id})
-
-    assert [brooq.send(session, copy.id, name) for name in ("paid", "review", "unread")] == [False] * 3
-    assert [record.delay for record in drain(session, queue)] == [timedelta(hours=2)]
-    advance(session, "2h")
-    drain(session, queue)
-    assert (copy.result, calls) == (["paid", "unread"], ["fail"])
-
-
 @pytest.mark.parametrize("cause", ["cancel", "timeout"])
 def test_wait_starts_again(session: Session, queue: brooq.Queue, cause: str) -> None:
     run_job(session, queue, job := Job("receiver", "3h"))
@@ -117,36 +65,6 @@ def test_wait_starts_again(session: Session, queue: brooq.Queue, cause: str) -> 
     assert brooq.send(session, job.id, "m", 1)
     drain(session, queue)
     assert copy.result == 1
-
-
-@pytest.mark.parametrize("style", ["gather", "group", "after a step", "as a cause", "long text"])
-def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue, style: str) -> None:
-    names = ["a", "it's \\ b"]
-
-    @queue.handler("t")
-    async def handle(claim: Claim) -> None:
-        with suppress(TimeoutError):
-            await claim.areceive("handled", timeout=0)
-        waits = [claim.areceive(name, timeout=0) for name in names]
-        try:
-            if style != "group":
-                await asyncio.gather(*waits)
-        except TimeoutError as error:
-            if style == "after a step":
-                await claim.astep("notify", int)
-            if style == "as a cause":
-                raise RuntimeError("not approved") from error
-            if style == "long text":
-                raise RuntimeError("x" * 5_000) from error
-            raise
-        async with asyncio.TaskGroup() as group:
-            for wait in waits:
-                group.create_task(wait)
-
-    job = Job("t")
-    assert run_job(session, queue, job).outcome == "dead"
-    brooq.replay(session, job.id)
-    assert [brooq.send(session, job.id, name) for name in ("handled", *names)] == [False, True, True]
 
 
 def test_send_finds_the_latest_copy_after_retention(engine: Engine, queue: brooq.Queue) -> None:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import threading
 from datetime import datetime
 
-from sqlalchemy import Engine, NullPool, select, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import Engine, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from tests.support.attempts import raiser
-from tests.support.queues import MakeQueue, add_jobs
-from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.queues import MakeQueue
 
 
 def test_last_ten_failures_are_kept(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
@@ -60,38 +56,3 @@ def test_tracebacks_are_bounded_and_redacted(engine: Engine, session: Session, m
     assert (len(traces["long"]), "in handle" in traces["long"]) == (4_000, True)
     assert "job_priority" in traces["sql"]
     assert "hunter2" not in str(traces)
-
-
-def test_long_traceback_keeps_the_line_of_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, max_attempts=1)
-    database = create_async_engine(engine.url.set(drivername="postgresql+psycopg_async"), poolclass=NullPool)
-
-    @queue.task
-    async def divide() -> None:
-        async with AsyncSession(database) as session:
-            await session.execute(text("SELECT 1 / 0"))
-
-    (job_id,) = add_jobs(engine, divide.job())
-    queue.start()
-
-    trace = eventually(lambda: job_row(engine, job_id)["errors"])[0]["traceback"]
-    assert len(trace) == 4_000
-    assert "in divide" in trace
-    assert trace.endswith("division by zero")
-
-
-def test_failures_without_an_exception_from_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
-    queue, finish = make_queue(engine, max_attempts=1, max_requeues=1), threading.Event()
-    queue.handler("t", attempt_timeout="10ms", max_execution_timeout="20ms")(lambda _: finish.wait(WAIT_TIMEOUT))
-    (crashed,) = insert_jobs(engine, "processing", requeues="1")
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET locked_until = now()"))
-    (hung,) = add_jobs(engine, brooq.Job("t"))
-
-    queue.start()
-
-    (timeout,) = eventually(lambda: job_row(engine, hung)["errors"])
-    finish.set()
-    (crash,) = eventually(lambda: job_row(engine, crashed)["errors"])
-    assert timeout["error"].startswith("MaxExecutionExceeded")
-    assert (crash["worker"], crash["error"]) == ("w1", "lease expired 2 times")

@@ -12,6 +12,8 @@ from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.extended
+
 
 def test_events_are_logged_in_order(
     engine: Engine, make_queue: MakeQueue, engine_kind: str, caplog: pytest.LogCaptureFixture

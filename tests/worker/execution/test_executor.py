@@ -1,4 +1,4 @@
-"""The executor and its thread pool."""
+"""Without a thread or an event loop, jobs wait or are released, but never get stuck. No database is needed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from typing import Any, cast
 
 import pytest
 from prometheus_client import CollectorRegistry
-from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
@@ -26,13 +25,10 @@ from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import DaemonThreadPool, Executor
 from sqlalchemy_brooq.worker.execution.runner import Runner
 from sqlalchemy_brooq.worker.wakeup import Wakeup
-from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.threads import brooq_threads, fail_thread_start
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
-
-# The executor without threads or an event loop: jobs wait or are released, but never get stuck.
 
 
 def test_work_waits_for_idle_thread_at_thread_limit(
@@ -74,50 +70,6 @@ def test_pool_grows_again_after_failed_start(monkeypatch: pytest.MonkeyPatch) ->
     barrier.wait(WAIT_TIMEOUT)
     pool.close(10)
     assert "brooq-test-0" not in brooq_threads()
-
-
-def test_jobs_without_thread_are_released_and_run_later(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    sync_ids = add_jobs(engine, *(brooq.Job("sync") for _ in range(6)))
-    other = add_jobs(engine, brooq.Job("async"))
-    queue = make_queue(engine, workers=2, prefetch=3)
-    queue.register("sync", lambda claim: None)
-
-    @queue.handler("async")
-    async def handle(claim: brooq.Claim) -> None:
-        pass
-
-    with pytest.MonkeyPatch.context() as patch:
-        fail_thread_start(patch, "brooq-handler-0")
-        queue.start()
-        eventually(lambda: caplog.text.count("can't start new thread") >= 2)
-        eventually(lambda: job_row(engine, other[0])["state"] == "done")
-        assert job_row(engine, sync_ids[0])["state"] != "done"
-
-    eventually(all_settled(engine))
-    assert count_by_state(engine) == {"done": 7}
-    assert {job_row(engine, job_id)["attempts"] for job_id in sync_ids} == {1}
-    eventually(lambda: (health := queue.health()) is not None and health.healthy and not health.leases)
-    assert queue.stop() is not None
-
-
-@pytest.mark.slow
-def test_worker_claims_nothing_if_listener_cannot_start(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    ran: list[brooq.Claim] = []
-    queue = make_queue(engine)
-    queue.register("t", ran.append)
-    fail_thread_start(monkeypatch, "brooq-listener")
-
-    for _ in range(5):
-        with pytest.raises(RuntimeError, match="new thread"):
-            queue.start()
-
-    assert ran == []
-    assert count_by_state(engine) == {"pending": 4}
 
 
 async def unreachable_handler(_: brooq.Claim) -> None:

@@ -89,8 +89,10 @@ def test_order_scope_thread_and_transaction(make_harness: MakeHarness) -> None:
         harness.queue.middleware(passing)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("kind", ["sync", "mixed", "async"])
+@pytest.mark.parametrize(
+    "kind",
+    ["sync", pytest.param("mixed", marks=pytest.mark.extended), pytest.param("async", marks=pytest.mark.extended)],
+)
 def test_effect_on_outcome(engine: Engine, session: Session, make_queue: MakeQueue, kind: str) -> None:
     def run(middleware: Any, action: str) -> tuple[str, str | None]:
         queue = make_queue(engine)

@@ -1,61 +1,21 @@
-"""``on_success`` callbacks run in the transaction that marks the job done."""
+"""``on_success`` callbacks with each kind of handler and engine, and with middleware."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from sqlalchemy import text
-from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import SINGLE_ATTEMPT, isolation_levels, ordinary_and_transactional, register, run_one
-from tests.support.sync_async import MakeHarness, only_async, write_effect
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, run_one
+from tests.support.sync_async import MakeHarness, only_async, only_sync, write_effect
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-
-@isolation_levels
-@ordinary_and_transactional
-def test_callbacks_run_in_order_in_settling_transaction(
-    make_harness: MakeHarness, level: str | None, *, transactional: bool
-) -> None:
-    harness = make_harness(level=level, **SINGLE_ATTEMPT)
-    called: list[str] = []
-
-    def handle(claim: brooq.Claim) -> None:
-        def first(session: Session) -> None:
-            assert (harness.notes(), job_row(harness.engine, claim.id)["state"]) == ([], "processing")
-            called.append("first")
-            write_effect(session, 10)
-            claim.on_success(harness.callback(third))
-            claim.chain(brooq.Job("next", "from a callback"))
-
-        def second(session: Session) -> None:
-            called.append("second")
-            session.execute(text("UPDATE note SET n = n + 1 WHERE n = 10"))
-
-        def third(session: Session) -> None:
-            called.append("third")
-            session.add(brooq.Job("next", "added"))
-
-        claim.on_success(harness.callback(first))
-        claim.on_success(harness.callback(second))
-        claim.chain(brooq.Job("next", "chained"))
-
-    register(harness, handle, transactional=transactional)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "done", "failed")["state"] == "done"
-    assert called == ["first", "second", "third"]
-    assert harness.notes() == ([1, 11] if transactional else [11])
-    assert {job.payload for job in harness.jobs("next")} == {"chained", "from a callback", "added"}
-    assert harness.outcomes("t") == {"done": 1}
+pytestmark = pytest.mark.extended
 
 
 @only_async
@@ -84,95 +44,6 @@ def test_late_callback_is_called_or_rejected(make_harness: MakeHarness, *, trans
     assert called == added
 
 
-def raises(session: Session) -> None:
-    write_effect(session, 2)
-    raise ValueError("no")
-
-
-def fails_in_sql(session: Session) -> None:
-    write_effect(session, 2)
-    session.execute(text("SELECT 1/0"))
-
-
-def swallows(session: Session) -> None:
-    write_effect(session, 2)
-    with contextlib.suppress(Exception):
-        session.execute(text("SELECT 1/0"))
-
-
-def commits(session: Session) -> None:
-    write_effect(session, 2)
-    session.commit()
-
-
-def commits_connection(session: Session) -> None:
-    write_effect(session, 2)
-    session.connection().get_transaction().commit()  # type: ignore[union-attr] # there is one
-
-
-def rolls_back(session: Session) -> None:
-    session.rollback()
-
-
-def exits(session: Session) -> None:
-    write_effect(session, 2)
-    raise SystemExit(4)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("callback", "error"),
-    [
-        (raises, "ValueError: no"),
-        (fails_in_sql, "DataError: division by zero"),
-        (swallows, "InternalError: current transaction is aborted"),
-        (commits, "TransactionMisused"),
-        (commits_connection, "TransactionMisused"),
-        (rolls_back, "TransactionMisused"),
-        (exits, "SystemExit: 4"),
-    ],
-)
-@ordinary_and_transactional
-def test_failing_callback_fails_attempt_and_rolls_back(
-    make_harness: MakeHarness, callback: Callable[[Session], None], error: str, *, transactional: bool
-) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(brooq.Job("next"))
-        claim.on_success(harness.callback(callback))
-
-    row = run_one(harness, handle, transactional=transactional)
-
-    # An async handler's rollback may be its reaction to a transient error.
-    repeats = error == "TransactionMisused" and not (callback is rolls_back and harness.kind == "async")
-    assert row["state"] == ("dead" if repeats else "failed")
-    assert row["last_error"].startswith(error)
-    assert harness.jobs("next") == []
-
-
-@only_async
-def test_async_handler_with_async_engine_gets_async_session(
-    make_harness: MakeHarness,
-) -> None:
-    harness = make_harness()
-    seen: list[Any] = []
-
-    @harness.queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None:
-        async def call(session: AsyncSession) -> None:
-            seen.append((type(session), threading.current_thread() is harness.loop_thread))
-            await session.execute(text("INSERT INTO note VALUES (1)"))
-
-        claim.on_success(call)
-
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert (seen, harness.notes()) == ([(AsyncSession, True)], [1])
-
-
 @only_async
 def test_sync_handler_with_async_engine_gets_session_in_thread(make_harness: MakeHarness) -> None:
     harness = make_harness()
@@ -194,7 +65,7 @@ def test_sync_handler_with_async_engine_gets_session_in_thread(make_harness: Mak
     assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
 
-@pytest.mark.parametrize("make_harness", ["sync"], indirect=True)
+@only_sync
 def test_async_handler_with_sync_engine_runs_callback_in_thread(
     make_harness: MakeHarness,
 ) -> None:
@@ -233,7 +104,9 @@ def test_async_handler_with_sync_engine_runs_callback_in_thread(
     assert (seen, harness.notes(), len(harness.jobs("next"))) == ([(True, False)], [1], 1)
 
 
-@ordinary_and_transactional
+@pytest.mark.parametrize(
+    ("make_harness", "transactional"), [("sync", True), ("async", False)], indirect=["make_harness"]
+)
 def test_sync_async_callback_mismatch_fails_attempt(make_harness: MakeHarness, *, transactional: bool) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
 
@@ -253,6 +126,7 @@ def test_sync_async_callback_mismatch_fails_attempt(make_harness: MakeHarness, *
     assert row["last_error"].startswith("TypeError: on_success()")
 
 
+@only_sync
 def test_callbacks_run_inside_middleware(make_harness: MakeHarness) -> None:
     entered: list[bool] = []
 

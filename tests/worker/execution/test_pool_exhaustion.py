@@ -16,8 +16,9 @@ from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.slow
+
 def test_job_waiting_for_a_connection_is_requeued_at_shutdown(engine: Engine, make_queue: MakeQueue) -> None:
     application = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=WAIT_TIMEOUT)
     queue = make_queue(application, shutdown_grace="1s")
@@ -43,8 +44,9 @@ def test_job_waiting_for_a_connection_is_requeued_at_shutdown(engine: Engine, ma
 
 
 @pytest.mark.parametrize(
-    ("pool_timeout", "error"),
-    [(0.1, "TimeoutError: QueuePool"), pytest.param(600, "AttemptTimeout: ", marks=pytest.mark.slow)],
+    ("make_harness", "pool_timeout", "error"),
+    [("sync", 0.1, "TimeoutError: QueuePool"), ("sync", 600, "AttemptTimeout: "), ("async", 600, "AttemptTimeout: ")],
+    indirect=["make_harness"],
 )
 def test_job_that_gets_no_connection_keeps_its_attempt(
     make_harness: MakeHarness, pool_timeout: float, error: str

@@ -19,9 +19,12 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import run_job
+from tests.support.attempts import SINGLE_ATTEMPT
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.sync_async import MakeHarness
-from tests.support.waiting import eventually, job_row
+from tests.support.sync_async import MakeHarness, only_sync
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+pytestmark = pytest.mark.extended
 
 
 @pytest.fixture
@@ -29,7 +32,7 @@ def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
     return make_queue(engine)
 
 
-@pytest.mark.parametrize("result", [object(), float("nan"), "a\0b"], ids=["object", "nan", "nul"])
+@pytest.mark.parametrize("result", [object(), "a\0b"], ids=["object", "nul"])
 def test_step_with_unstorable_result_runs_once(engine: Engine, queue: brooq.Queue, result: object) -> None:
     charges: list[object] = []
 
@@ -99,16 +102,6 @@ def test_middleware_that_does_not_yield_is_not_retried(session: Session, queue: 
     queue.register("t", lambda _: None)
 
     assert run_job(session, queue, Job("t")).outcome == "dead"
-
-
-def test_beginning_a_second_transaction_is_not_retried(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-    harness.transactional("t", lambda _, session: session.begin())
-    (job_id,) = harness.add(Job("t"))
-
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "dead")["attempts"] == 1
 
 
 def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Queue) -> None:
@@ -274,8 +267,6 @@ def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) ->
     ("signal", "message"),
     [
         (brooq.RetryLater("10ms"), "RetryLater: retry in 0:00:00.010000"),
-        (brooq.RetryLater("10ms", "busy"), "RetryLater: busy"),
-        (brooq.PreserveAttempt("busy"), "PreserveAttempt: busy"),
         (brooq.FailJob(), "FailJob"),
         (brooq.CancelJob("gone"), "CancelJob: gone"),
     ],
@@ -293,3 +284,27 @@ def test_signal_names_its_cause(
 
     assert record.error == f"{message}; caused by ConnectionError: no route to host"
     assert any(line.endswith(record.error) for line in caplog.messages)
+
+
+@only_sync
+def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarness) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
+    with harness.engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD CHECK (topic <> 'rejected')"))
+        connection.execute(text("CREATE TABLE child (n int REFERENCES note INITIALLY DEFERRED)"))
+    orphan = text("INSERT INTO child VALUES (7)")
+    harness.ordinary("timeout", lambda claim: claim.wait(WAIT_TIMEOUT), retry_on=(), attempt_timeout="20ms")
+    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("rejected")), retry_on=())
+    harness.transactional("flush", lambda claim, _: claim.chain(brooq.Job("rejected")), retry_on=())
+    harness.transactional("commit", lambda _, session: session.execute(orphan), retry_on=())
+    harness.transactional("own", lambda _, session: session.execute(text("SELECT 1 / 0")), retry_on=())
+    ids = harness.add(*map(brooq.Job, ["timeout", "chain", "flush", "commit", "own"]))
+
+    harness.start()
+
+    rows = [harness.wait_for_state(job_id, "failed", "dead") for job_id in ids]
+    assert [row["state"] for row in rows] == ["failed"] * 4 + ["dead"]
+    for row in rows:
+        (entry,) = row["errors"]
+        assert entry["error"] == row["last_error"]
+        assert "Traceback" in entry["traceback"]

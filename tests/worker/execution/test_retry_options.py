@@ -14,10 +14,9 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from tests.support.attempts import SINGLE_ATTEMPT, raiser
+from tests.support.attempts import raiser
 from tests.support.queues import MakeQueue
-from tests.support.sync_async import MakeHarness, write_effect
-from tests.support.waiting import WAIT_TIMEOUT
+from tests.support.sync_async import MakeHarness, only_sync
 
 SECOND = timedelta(seconds=1)
 Run = Callable[..., brooq.Job]
@@ -93,29 +92,6 @@ def test_retry_later_without_delay_uses_the_backoff(run: Run) -> None:
     assert brooq.delay_of(brooq.RetryLater()) is None
 
 
-def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarness) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-    with harness.engine.begin() as connection:
-        connection.execute(text("ALTER TABLE job ADD CHECK (topic <> 'rejected')"))
-        connection.execute(text("CREATE TABLE child (n int REFERENCES note INITIALLY DEFERRED)"))
-    orphan = text("INSERT INTO child VALUES (7)")
-    harness.ordinary("timeout", lambda claim: claim.wait(WAIT_TIMEOUT), retry_on=(), attempt_timeout="20ms")
-    harness.ordinary("chain", lambda claim: claim.chain(brooq.Job("rejected")), retry_on=())
-    harness.transactional("flush", lambda claim, _: claim.chain(brooq.Job("rejected")), retry_on=())
-    harness.transactional("commit", lambda _, session: session.execute(orphan), retry_on=())
-    harness.transactional("own", lambda _, session: session.execute(text("SELECT 1 / 0")), retry_on=())
-    ids = harness.add(*map(brooq.Job, ["timeout", "chain", "flush", "commit", "own"]))
-
-    harness.start()
-
-    rows = [harness.wait_for_state(job_id, "failed", "dead") for job_id in ids]
-    assert [row["state"] for row in rows] == ["failed"] * 4 + ["dead"]
-    for row in rows:
-        (entry,) = row["errors"]
-        assert entry["error"] == row["last_error"]
-        assert "Traceback" in entry["traceback"]
-
-
 def test_backoff_list_is_exact_and_repeats(run: Run) -> None:
     delays = [delay_of(run(OSError(), n, backoff=["10s", timedelta(hours=2)], max_attempts=9)) for n in (1, 2, 3)]
 
@@ -169,23 +145,6 @@ def test_snooze(run: Run, session: Session, caplog: pytest.LogCaptureFixture) ->
         assert round(job.available_at.timestamp() - job.updated_at.timestamp()) == days * 86_400
 
 
-def test_snooze_rolls_back_a_transactional_handler(make_harness: MakeHarness) -> None:
-    harness, attempts = make_harness(), []
-
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        attempts.append(claim.attempt)
-        write_effect(session, len(attempts))
-        if len(attempts) == 1:
-            raise brooq.Snooze("1ms")
-
-    harness.transactional("t", handle)
-    harness.start()
-    harness.wait_for_state(harness.add(brooq.Job("t"))[0], "done")
-
-    assert (attempts, harness.notes()) == ([1, 1], [2])
-    assert harness.registry.get_sample_value("brooq_requeued_total", {"topic": "t", "reason": "snoozed"}) == 1
-
-
 def test_retry_later_states_the_delay_used(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     assert run(brooq.RetryLater("5m")).last_error == "RetryLater: retry in 0:01:00 (backoff_max is 1m)"
     assert "Snooze" in caplog.text
@@ -208,6 +167,7 @@ def test_last_attempt_ignores_expired_leases(engine: Engine, session: Session, m
     assert seen == [(5, 2, False), (6, 2, True)]
 
 
+@only_sync
 def test_payload_is_cleared_when_done(make_harness: MakeHarness, session: Session) -> None:
     harness = make_harness()
     harness.ordinary("plain", lambda _: 1, keep_payload=False, keep_result=True, as_handler=True)

@@ -25,10 +25,12 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
-from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, run_job
+from sqlalchemy_brooq.testing import advance, drain, run_job
 from sqlalchemy_brooq.worker.execution.steperrors import encode_error, rebuild_error
 from tests.support.faults import crash_before_settle
 from tests.support.queues import MakeQueue
+
+pytestmark = pytest.mark.extended
 
 
 class Declined(Exception):
@@ -278,18 +280,6 @@ def test_result_of_an_older_worker_wins(session: Session, queue: brooq.Queue) ->
     advance(session, "1h")
     drain(session, queue)
     assert job.result == 7
-
-
-@pytest.mark.slow
-def test_crash_everywhere_covers_a_handled_error(session: Session, queue: brooq.Queue) -> None:
-    @queue.handler("t")
-    def handle(claim: Claim) -> None:
-        with suppress(Declined):
-            claim.step("charge", Bank().charge)
-        claim.sleep("nap", "1h")
-
-    report = crash_everywhere(handle, session, queue, Job("t"))
-    assert "(storing the error of a step)" in [place.statement for place in report.places]
 
 
 # -- rebuilding

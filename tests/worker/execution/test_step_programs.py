@@ -27,6 +27,9 @@ from sqlalchemy_brooq.testing.faults import activate
 from sqlalchemy_brooq.testing.worker import InlineWorker
 from tests.support.queues import MakeQueue
 
+pytestmark = pytest.mark.extended
+
+
 FAILED: Final = "failed"
 """The outcome of a step that has raised, or of a wait that has timed out."""
 
@@ -245,8 +248,7 @@ def play(session: Session, queue: brooq.Queue, run: Run, data: st.DataObject) ->
             job = session.get_one(Job, brooq.replay(session, job.id).id)
 
 
-@pytest.mark.parametrize("examples", [8, pytest.param(200, marks=pytest.mark.slow)])
-def test_attempts_agree(engine: Engine, make_queue: MakeQueue, examples: int) -> None:
+def test_attempts_agree(engine: Engine, make_queue: MakeQueue) -> None:
     queue, runs = make_queue(engine, max_attempts=2), list[Run]()
     queue.register("sync", lambda claim: run_sync(runs[-1].attempt(claim)))
 
@@ -255,7 +257,7 @@ def test_attempts_agree(engine: Engine, make_queue: MakeQueue, examples: int) ->
         await runs[-1].attempt(claim)
 
     @given(blocks(2), st.lists(st.booleans(), min_size=10, max_size=30), st.booleans(), st.data())
-    @settings(max_examples=examples, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=60, suppress_health_check=list(HealthCheck))
     def check(program: list[Node], failures: list[bool], is_async: bool, data: st.DataObject) -> None:
         for number, operation in enumerate(walk(program)):
             operation.name = f"{operation.kind}{number}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,10 +18,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
-from sqlalchemy_brooq.testing import advance, drain, interrupt, run_job
-from tests.support.faults import crash_before_settle
-from tests.support.queues import MakeQueue, add_jobs
-from tests.support.waiting import WAIT_TIMEOUT, job_row
+from sqlalchemy_brooq.testing import advance, drain
+from tests.support.queues import MakeQueue
 
 T = TypeVar("T")
 ID = UUID(int=7)
@@ -72,7 +68,10 @@ def test_job_survives_a_failure_in_each_step(session: Session, queue: brooq.Queu
     assert is_last == [False, False] + [True, False] * 4
 
 
-@pytest.mark.parametrize(("max_attempts", "expected"), [(1, ["dead"]), (3, ["failed", "failed", "dead"])])
+@pytest.mark.parametrize(
+    ("max_attempts", "expected"),
+    [pytest.param(1, ["dead"], marks=pytest.mark.extended), (3, ["failed", "failed", "dead"])],
+)
 def test_step_that_always_fails_makes_the_job_dead(
     session: Session, queue: brooq.Queue, max_attempts: int, expected: list[str]
 ) -> None:
@@ -88,7 +87,13 @@ def test_step_that_always_fails_makes_the_job_dead(
 
 
 @pytest.mark.parametrize(
-    ("kind", "state"), [("message", "done"), ("sleep", "dead"), ("timeout", "dead"), ("error", "dead")]
+    ("kind", "state"),
+    [
+        ("message", "done"),
+        pytest.param("sleep", "dead", marks=pytest.mark.extended),
+        pytest.param("timeout", "dead", marks=pytest.mark.extended),
+        pytest.param("error", "dead", marks=pytest.mark.extended),
+    ],
 )
 def test_only_results_and_messages_are_progress(session: Session, queue: brooq.Queue, kind: str, state: str) -> None:
     failed: set[int] = set()
@@ -111,21 +116,6 @@ def test_only_results_and_messages_are_progress(session: Session, queue: brooq.Q
     assert outcomes(session, queue)[-1] == state
 
 
-def test_progress_renews_the_requeues(session: Session, queue: brooq.Queue) -> None:
-    steps: list[int] = []
-    queue.register("t", lambda claim: [claim.step(str(number), int) for number in steps], max_requeues=1)
-    job, states = Job("t"), []
-
-    for is_progress in (True, True, True, False):
-        steps += [len(steps)] * is_progress
-        with crash_before_settle():
-            run_job(session, queue, job)
-        advance(session, "1h")
-        drain(session, queue, topics=[])
-        states.append((job.state, job.attempts, job.requeues))
-    assert states == [("pending", 1, 1)] * 3 + [("dead", 2, 1)]
-
-
 def test_job_of_the_previous_version_continues(session: Session, queue: brooq.Queue) -> None:
     @queue.handler("t", keep_result=True)
     def handle(claim: Claim) -> Any:
@@ -143,28 +133,6 @@ def test_job_of_the_previous_version_continues(session: Session, queue: brooq.Qu
         session.execute(text(statement), {"id": job.id})
     drain(session, queue)
     assert job.result == [str(UUID(int=8)), 2, 3]
-
-
-@pytest.mark.parametrize("winner", ["approved", "rejected"])
-def test_task_sees_the_first_of_two_messages(engine: Engine, make_queue: MakeQueue, winner: str) -> None:
-    queue = make_queue(engine)
-
-    @queue.handler("t", keep_result=True)
-    async def handle(claim: Claim) -> Any:
-        waits = [asyncio.create_task(claim.areceive(name, timeout="3d")) for name in ("approved", "rejected")]
-        await asyncio.sleep(0)
-        for thread in threading.enumerate():
-            if thread.name == "brooq-blocking":
-                thread.join()  # so that both lookups end in the same iteration of the loop
-        (first,), (other,) = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-        other.cancel()
-        return await claim.astep("act", str, first.result())
-
-    with queue.begin() as session:
-        job_id = brooq.enqueue(session, Job("t")).id
-        brooq.send(session, job_id, winner, winner)
-    queue.start()
-    assert queue.result(job_id) == winner
 
 
 # -- the types of results
@@ -261,8 +229,18 @@ def test_step_returns_its_annotation(session: Session, queue: brooq.Queue, caplo
     ("function", "expected", "advice"),
     [
         (lambda: ID, str(ID), "returns a str instead of its function's UUID; give the function a return annotation"),
-        (returning(dict, {"id": ID}), {"id": str(ID)}, "make the function's return annotation name the exact types"),
-        (returning(Receipt, {"id": "hunter2"}), {"id": "hunter2"}, "correct the annotation or the value"),
+        pytest.param(
+            returning(dict, {"id": ID}),
+            {"id": str(ID)},
+            "make the function's return annotation name the exact types",
+            marks=pytest.mark.extended,
+        ),
+        pytest.param(
+            returning(Receipt, {"id": "hunter2"}),
+            {"id": "hunter2"},
+            "correct the annotation or the value",
+            marks=pytest.mark.extended,
+        ),
     ],
     ids=["missing", "vague", "wrong"],
 )
@@ -275,41 +253,3 @@ def test_json_form_comes_with_one_warning(
     assert "step '0'" in caplog.messages[0]
     assert "step '1'" not in caplog.text
     assert "hunter2" not in caplog.text
-
-
-def test_logs_hide_the_arguments_of_a_partial(
-    session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture
-) -> None:
-    def send(claim: Claim, api_key: str) -> None:
-        claim.check()
-
-    queue.register("t", partial(send, api_key="hunter2"))
-    with interrupt(brooq.AttemptTimeout):
-        run_job(session, queue, Job("t"))
-
-    assert ".send, such as attempt_timeout=" in caplog.text
-    assert "hunter2" not in caplog.text
-
-
-def test_shutdown_does_not_release_a_step_that_runs_in_a_thread(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.INTERRUPT_TIMEOUT", 0.3)
-    queue, started, finish = make_queue(engine, shutdown_grace=0), threading.Event(), threading.Event()
-
-    def block() -> None:
-        started.set()
-        finish.wait(WAIT_TIMEOUT)
-
-    @queue.handler("t")
-    async def handle(claim: Claim) -> None:
-        await claim.astep("block", block)
-
-    (job_id,) = add_jobs(engine, Job("t"))
-    queue.start()
-    assert started.wait(WAIT_TIMEOUT)
-    report = queue.stop()
-    finish.set()
-
-    assert report is not None
-    assert (report.abandoned, job_row(engine, job_id)["state"]) == (1, "processing")

@@ -14,6 +14,9 @@ from sqlalchemy_brooq import Claim, Job
 from tests.support.queues import MakeQueue, add_jobs
 from tests.support.waiting import WAIT_TIMEOUT, job_row
 
+pytestmark = pytest.mark.extended
+
+
 GRACE = 1.0
 
 
@@ -63,3 +66,27 @@ def test_steps_that_fit_into_the_grace_period_still_run(engine: Engine, make_que
     queue.stop()
 
     assert job_row(engine, job_id)["state"] == "done"
+
+
+def test_shutdown_does_not_release_a_step_that_runs_in_a_thread(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.INTERRUPT_TIMEOUT", 0.3)
+    queue, started, finish = make_queue(engine, shutdown_grace=0), threading.Event(), threading.Event()
+
+    def block() -> None:
+        started.set()
+        finish.wait(WAIT_TIMEOUT)
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        await claim.astep("block", block)
+
+    (job_id,) = add_jobs(engine, Job("t"))
+    queue.start()
+    assert started.wait(WAIT_TIMEOUT)
+    report = queue.stop()
+    finish.set()
+
+    assert report is not None
+    assert (report.abandoned, job_row(engine, job_id)["state"]) == (1, "processing")

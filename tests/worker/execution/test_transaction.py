@@ -1,30 +1,25 @@
-"""A transactional handler's writes and its job's outcome are committed atomically."""
+"""A transactional handler's writes are committed with its job's outcome: exactly once, and only by the job's owner."""
 
 from __future__ import annotations
 
-import contextlib
-import threading
-from collections.abc import Callable
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, event, text
-from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy import Connection, text
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
-from tests.support.sync_async import IDLE, LEVELS, MakeHarness, QueueHarness, only_async, only_sync, write_effect
-from tests.support.transaction_cases import CASES, SECRET, TAKEN, Action, Case, Note
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.commit_faults import AtFirstCommit, terminate_backend
+from tests.support.paused_jobs import PausedJob
+from tests.support.sync_async import IDLE, MakeHarness, QueueHarness, only_sync, write_effect
+from tests.support.transaction_cases import CASES, SECRET, TAKEN, Action, Case
+from tests.support.waiting import eventually, job_row
 
-OWN_ROW_CHANGES: dict[str, Callable[[Session, brooq.Claim], object]] = {
-    "cancel": lambda session, claim: brooq.cancel(session, claim.id),
-    "delete": lambda session, claim: session.execute(text("DELETE FROM job WHERE id = :id"), {"id": claim.id}),
-    "done": lambda session, claim: session.execute(
-        text("UPDATE job SET state = 'done' WHERE id = :id"), {"id": claim.id}
-    ),
-}
+TERMINATE_DISPATCHER = (
+    "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
+    " WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%picked%'"
+)
 
 
 def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
@@ -66,8 +61,16 @@ def expected(cases: dict[str, Case], kind: str) -> dict[str, tuple[Any, ...]]:
     }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize(
+    ("make_harness", "level"),
+    [
+        ("sync", None),
+        pytest.param("async", None, marks=pytest.mark.extended),
+        pytest.param("sync", "AUTOCOMMIT", marks=pytest.mark.extended),
+        pytest.param("async", "SERIALIZABLE", marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
 def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
 
@@ -77,95 +80,15 @@ def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | N
     eventually(lambda: harness.scalar(IDLE) == 0)
 
 
-@only_async
-@pytest.mark.parametrize("swallowed", [False, True])
-def test_async_session_cannot_end_transaction(make_harness: MakeHarness, *, swallowed: bool) -> None:
-    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
-    actions: dict[str, Callable[[AsyncSession], Any]] = {
-        "commit": lambda session: session.commit(),
-        "rollback": lambda session: session.rollback(),
-        "close": lambda session: session.close(),
-        "context": lambda session: session.__aexit__(None, None, None),
-        "transaction": lambda session: session.get_transaction().commit(),  # type: ignore[union-attr]
-        "connection": commit_connection,
-    }
-
-    @harness.queue.handler("t", transactional=True)
-    async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
-        await session.execute(text("INSERT INTO note VALUES (1)"))
-        with contextlib.suppress(*([Exception] if swallowed else [])):
-            await actions[claim.payload](session)
-
-    ids = harness.add(*(brooq.Job("t", name) for name in actions))
-    harness.start()
-
-    for job_id in ids:
-        assert harness.wait_for_state(job_id, "failed", "dead", "done")["last_error"].startswith("TransactionMisused")
-    assert harness.notes() == []
-    assert harness.outcomes("t") == {"dead": 3, "failed": 3}  # a rollback may be a reaction to a transient error
-
-
-async def commit_connection(session: AsyncSession) -> None:
-    await (await session.connection()).commit()
-
-
-def test_no_transaction_is_open_before_first_statement(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-    running, resume = threading.Event(), threading.Event()
-
-    def handle(_: brooq.Claim, session: Session) -> None:
-        running.set()
-        harness.wait(resume)
-        write_effect(session, 1)
-
-    harness.transactional("t", handle)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert running.wait(WAIT_TIMEOUT)
-    eventually(lambda: harness.scalar(IDLE) == 0)  # the worker's own transactions are short
-    resume.set()
-    harness.wait_for_state(job_id, "done")
-
-
-def test_fence_is_last_statement_before_commit(make_harness: MakeHarness) -> None:
-    harness = make_harness(level="AUTOCOMMIT")
-    last: dict[Any, str] = {}
-    before_commit: list[str] = []
-    event.listen(
-        harness.sync_engine,
-        "before_cursor_execute",
-        lambda connection, _cursor, statement, *_: last.__setitem__(connection, statement),
-    )
-    event.listen(harness.sync_engine, "commit", lambda connection: before_commit.append(last.get(connection, "")))
-
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        session.begin_nested()
-        session.add_all([Note(n=1), brooq.Job("added", idempotency_key="a")])
-        claim.chain(brooq.Job("chained"), brooq.Job("chained", idempotency_key="b"))
-
-    harness.transactional("t", handle)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert harness.notes() == [1]
-    assert [len(harness.jobs(topic)) for topic in ("added", "chained")] == [1, 2]
-    (fence,) = [statement for statement in before_commit if "INSERT INTO note" in statement or "outcome" in statement]
-    assert "UPDATE job SET" in fence
-
-
-def test_freed_slot_is_filled_without_polling(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, poll_interval="10m")
-    harness.transactional("t", lambda claim, session: write_effect(session, claim.payload), as_handler=True)
-    harness.add(*(brooq.Job("t", n) for n in range(20)))
-
-    harness.start()
-
-    eventually(lambda: harness.notes() == list(range(20)))
-
-
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize(
+    ("make_harness", "level"),
+    [
+        ("async", None),
+        pytest.param("sync", "REPEATABLE READ", marks=pytest.mark.extended),
+        pytest.param("async", "AUTOCOMMIT", marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
 def test_added_jobs_are_committed_only_on_success(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(workers=1, level=level, max_attempts=1)
 
@@ -187,51 +110,88 @@ def test_added_jobs_are_committed_only_on_success(make_harness: MakeHarness, lev
     assert [job.payload for job in harness.jobs("keyed")] == ["first"]
 
 
-def test_added_jobs_run_without_polling(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, poll_interval="10m")
-    harness.transactional("t", lambda _, session: session.add(brooq.Job("next")))
-    harness.transactional("next", lambda _, session: write_effect(session, 1))
-    harness.add(brooq.Job("t"))
-
-    harness.start()
-
-    eventually(lambda: harness.notes() == [1])
-
-
 @only_sync
-def test_custom_session_factory_is_used(make_harness: MakeHarness) -> None:
-    factory = sessionmaker(autobegin=False, info={"owner": "application"})
-    harness = make_harness(queue_options={"session_factory": factory})
-    factory.configure(bind=harness.queue_engine)
-    seen: list[str] = []
+def test_canceled_job_is_rolled_back(make_harness: MakeHarness) -> None:
+    paused = PausedJob(harness := make_harness(workers=1))
+    with Session(harness.engine) as session, session.begin():
+        assert brooq.cancel(session, paused.job_id)
+    before = job_row(harness.engine, paused.job_id)
 
-    def handle(_: brooq.Claim, session: Session) -> None:
-        seen.append(session.info["owner"])
-        write_effect(session, 1)
+    paused.assert_rolled_back({"lost": 1})
 
-    harness.transactional("t", handle)
+    assert job_row(harness.engine, paused.job_id) == before
+    assert before["state"] == "canceled"
+
+
+@pytest.mark.parametrize(
+    ("make_harness", "taken"),
+    [
+        ("sync", "locked_by = 'another worker'"),
+        ("sync", "claimed_at = clock_timestamp()"),
+        ("async", "claimed_at = clock_timestamp()"),
+    ],
+    indirect=["make_harness"],
+)
+def test_reclaimed_job_is_rolled_back(make_harness: MakeHarness, taken: str) -> None:
+    paused = PausedJob(harness := make_harness(workers=1))
+    with harness.engine.begin() as connection:
+        connection.execute(text(f"UPDATE job SET {taken}"))
+    before = job_row(harness.engine, paused.job_id)
+
+    paused.assert_rolled_back({"lost": 1})
+
+    assert job_row(harness.engine, paused.job_id) == before
+    assert before["state"] == "processing"
+
+
+@pytest.mark.parametrize(
+    ("make_harness", "level"),
+    [
+        ("sync", None),
+        pytest.param("async", "SERIALIZABLE", marks=pytest.mark.extended),
+        pytest.param("sync", "AUTOCOMMIT", marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
+def test_failed_commit_is_retried_and_writes_once(make_harness: MakeHarness, level: str | None) -> None:
+    harness = make_harness(workers=1, level=level)
+    commits = AtFirstCommit(harness.sync_engine, terminate_backend)
+    harness.transactional("t", lambda _, session: write_effect(session, 1))
     (job_id,) = harness.add(brooq.Job("t"))
+
     harness.start()
 
-    harness.wait_for_state(job_id, "done")
-    assert (seen, harness.notes()) == (["application"], [1])
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (row["state"], row["attempts"], commits.calls) == ("done", 2, 1)
+    assert row["last_error"].startswith("OperationalError")
+    assert (harness.notes(), harness.outcomes("t")) == ([1], {"failed": 1, "done": 1})
 
 
-@pytest.mark.parametrize("name", OWN_ROW_CHANGES)
-def test_handler_modifying_own_row_is_rolled_back(engine: Engine, make_queue: MakeQueue, name: str) -> None:
-    create_probe_table(engine)
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, max_attempts=2)
+@pytest.mark.parametrize(
+    ("make_harness", "outage"),
+    [
+        ("sync", False),
+        pytest.param("sync", True, marks=pytest.mark.extended),
+        pytest.param("async", False, marks=pytest.mark.extended),
+    ],
+    indirect=["make_harness"],
+)
+def test_lost_commit_response_is_resolved(make_harness: MakeHarness, *, outage: bool) -> None:
+    harness = make_harness(workers=1)
 
-    @queue.handler("t", transactional=True)
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        session.execute(text("INSERT INTO probe (n) VALUES (1)"))
-        OWN_ROW_CHANGES[name](session, claim)
+    def commit_and_lose(connection: Connection) -> None:
+        connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
+        if outage:
+            with harness.engine.begin() as other:
+                other.execute(text(TERMINATE_DISPATCHER))
+        raise OperationalError("COMMIT", {}, ConnectionError("no response"))
 
-    queue.start()
+    commits = AtFirstCommit(harness.sync_engine, commit_and_lose)
+    harness.transactional("t", lambda _, session: write_effect(session, 1))
+    (job_id,) = harness.add(brooq.Job("t"))
 
-    eventually(all_settled(engine))
-    row = job_row(engine, job_id)
-    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 1, 0)
-    assert "raise brooq.CancelJob" in row["last_error"]
-    assert count_rows(engine) == 0
+    harness.start()
+
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (harness.notes(), harness.outcomes("t"), commits.calls) == ([1], {"done": 1}, 1)
+    assert (row["state"], row["attempts"]) == ("done", 1)

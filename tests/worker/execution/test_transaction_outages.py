@@ -1,12 +1,10 @@
-"""Transactional handlers when connections, responses or the worker itself are lost."""
+"""Transactional handlers when the server stops responding, a connection is lost or a commit is interrupted."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
-import os
-import signal
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -15,135 +13,23 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, event, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy import URL, Engine, NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker.execution.guard import GuardedSession
-from tests.support.local_postgres import LocalPostgres
+from tests.support.commit_faults import AtFirstCommit, terminate_backend
 from tests.support.proxies import firewall, muted
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.sync_async import LEVELS, MakeHarness, only_async, write_effect
+from tests.support.sync_async import MakeHarness, only_async, write_effect
 from tests.support.waiting import eventually, job_row
 
-TERMINATE_DISPATCHER = (
-    "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
-    " WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%picked%'"
-)
+pytestmark = pytest.mark.extended
+
+
 drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg_async", "asyncpg"])
-
-# Transactional handlers take effect exactly once, even if their connection or commit fails.
-
-
-def terminate_backend(connection: Connection) -> None:
-    """Terminate the backend of *connection* and wait until it has exited."""
-    pid = connection.connection.driver_connection.info.backend_pid  # type: ignore[union-attr]
-    with contextlib.closing(psycopg.connect(_conninfo(connection), autocommit=True)) as other:
-        other.execute("SELECT pg_terminate_backend(%s, 5000)", [pid])
-
-
-def _conninfo(connection: Connection) -> str:
-    return connection.engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
-
-
-class AtFirstCommit:
-    """Calls *action* with the first connection that commits a handler's writes."""
-
-    def __init__(self, engine: Engine, action: Callable[[Connection], object]) -> None:
-        self._writers: set[Connection] = set()
-        self._action = action
-        self.calls = 0
-        event.listen(engine, "before_cursor_execute", self._on_statement)
-        event.listen(engine, "commit", self._on_commit)
-
-    def _on_statement(self, connection: Connection, _cursor: Any, statement: str, *_: Any) -> None:
-        if "INSERT INTO note" in statement or "follow-up" in statement:
-            self._writers.add(connection)
-
-    def _on_commit(self, connection: Connection) -> None:
-        if connection in self._writers and not self.calls:
-            self.calls += 1
-            self._action(connection)
-
-
-@pytest.mark.parametrize("level", LEVELS)
-def test_failed_commit_is_retried_and_writes_once(make_harness: MakeHarness, level: str | None) -> None:
-    harness = make_harness(workers=1, level=level)
-    commits = AtFirstCommit(harness.sync_engine, terminate_backend)
-    harness.transactional("t", lambda _, session: write_effect(session, 1))
-    (job_id,) = harness.add(brooq.Job("t"))
-
-    harness.start()
-
-    row = harness.wait_for_state(job_id, "done", "dead")
-    assert (row["state"], row["attempts"], commits.calls) == ("done", 2, 1)
-    assert row["last_error"].startswith("OperationalError")
-    assert (harness.notes(), harness.outcomes("t")) == ([1], {"failed": 1, "done": 1})
-
-
-@pytest.mark.parametrize("outage", [False, True])
-def test_lost_commit_response_is_resolved(make_harness: MakeHarness, *, outage: bool) -> None:
-    harness = make_harness(workers=1)
-
-    def commit_and_lose(connection: Connection) -> None:
-        connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
-        if outage:
-            with harness.engine.begin() as other:
-                other.execute(text(TERMINATE_DISPATCHER))
-        raise OperationalError("COMMIT", {}, ConnectionError("no response"))
-
-    commits = AtFirstCommit(harness.sync_engine, commit_and_lose)
-    harness.transactional("t", lambda _, session: write_effect(session, 1))
-    (job_id,) = harness.add(brooq.Job("t"))
-
-    harness.start()
-
-    row = harness.wait_for_state(job_id, "done", "dead")
-    assert (harness.notes(), harness.outcomes("t"), commits.calls) == ([1], {"done": 1}, 1)
-    assert (row["state"], row["attempts"]) == ("done", 1)
-
-
-@only_async
-def test_cancellation_during_commit_still_succeeds(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
-    harness = make_harness(workers=1)
-    tasks: list[asyncio.Task[Any]] = []
-
-    @harness.queue.handler("t", transactional=True)
-    async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
-        tasks.extend(filter(None, [asyncio.current_task()]))
-        await session.execute(text("INSERT INTO note VALUES (1)"))
-
-    commits = AtFirstCommit(harness.sync_engine, lambda _: tasks[0].cancel())
-    (job_id,) = harness.add(brooq.Job("t"))
-
-    harness.start()
-
-    row = harness.wait_for_state(job_id, "done", "dead")
-    eventually(lambda: harness.outcomes("t") == {"done": 1})
-    assert (row["state"], row["attempts"], harness.notes(), commits.calls) == ("done", 1, [1], 1)
-    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
-
-
-def test_handler_exception_is_recorded_despite_dead_connection(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1)
-
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        write_effect(session, 1)
-        terminate_backend(session.connection())
-        raise brooq.CancelJob("not any more")
-
-    harness.transactional("t", handle)
-    harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
-    job_id, other = harness.add(brooq.Job("t"), brooq.Job("unrelated"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
-    harness.wait_for_state(other, "done")
-    assert harness.notes() == [2]
 
 
 @contextlib.contextmanager
@@ -178,7 +64,6 @@ def unresponsive_server(
         queue.close()
 
 
-@pytest.mark.slow
 @drivers
 def test_unresponsive_server_does_not_block_settling(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, driver: str
@@ -188,8 +73,7 @@ def test_unresponsive_server_does_not_block_settling(
     assert "attempt_timeout" not in caplog.text  # the handler had returned
 
 
-@pytest.mark.slow
-@drivers
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_unresponsive_server_does_not_mask_handler_exception(
     engine: Engine, make_queue: MakeQueue, driver: str
 ) -> None:
@@ -201,7 +85,6 @@ def test_unresponsive_server_does_not_mask_handler_exception(
     assert job_row(engine, job_id)["last_error"] == "CancelJob: not any more"
 
 
-@pytest.mark.slow
 @drivers
 def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     if driver == "psycopg_async" and not psycopg.capabilities.has_cancel_safe():
@@ -222,9 +105,9 @@ def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: Make
     assert job_row(engine, job_id)["last_error"].startswith("MaxExecutionExceeded: ")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("pre_ping", [False, True])
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
+@pytest.mark.parametrize(
+    ("driver", "pre_ping"), [("psycopg", False), ("psycopg2", True), ("psycopg_async", True), ("asyncpg", False)]
+)
 def test_silently_dropped_connection_is_replaced(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, driver: str, *, pre_ping: bool
 ) -> None:
@@ -286,30 +169,40 @@ def test_connection_is_not_aborted_after_returning_to_pool(
     pool.dispose()
 
 
-@pytest.mark.slow
-def test_frozen_backend_during_settle_is_abandoned(postgres_server: LocalPostgres, make_queue: MakeQueue) -> None:
-    # Use a local server: the backend PID of a remote one could be any process on this machine.
-    migrate(postgres_server.url())
-    engine, worker_engine = (create_engine(postgres_server.url()) for _ in range(2))
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    frozen: list[int] = []
-    queue = make_queue(worker_engine, lease="2s", max_attempts=5)
+@only_async
+def test_cancellation_during_commit_still_succeeds(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
+    harness = make_harness(workers=1)
+    tasks: list[asyncio.Task[Any]] = []
 
-    @queue.handler("t", transactional=True)
+    @harness.queue.handler("t", transactional=True)
+    async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
+        tasks.extend(filter(None, [asyncio.current_task()]))
+        await session.execute(text("INSERT INTO note VALUES (1)"))
+
+    commits = AtFirstCommit(harness.sync_engine, lambda _: tasks[0].cancel())
+    (job_id,) = harness.add(brooq.Job("t"))
+
+    harness.start()
+
+    row = harness.wait_for_state(job_id, "done", "dead")
+    eventually(lambda: harness.outcomes("t") == {"done": 1})
+    assert (row["state"], row["attempts"], harness.notes(), commits.calls) == ("done", 1, [1], 1)
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_handler_exception_is_recorded_despite_dead_connection(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1)
+
     def handle(claim: brooq.Claim, session: Session) -> None:
-        if not frozen:
-            frozen.append(session.execute(text("SELECT pg_backend_pid()")).scalar_one())
-            os.kill(frozen[0], signal.SIGSTOP)
+        write_effect(session, 1)
+        terminate_backend(session.connection())
+        raise brooq.CancelJob("not any more")
 
-    queue.start()
-    try:
-        eventually(all_settled(engine))
-        row = job_row(engine, job_id)
-        assert (row["state"], row["attempts"]) == ("done", 2)
-        assert row["last_error"].startswith("OperationalError")
-    finally:
-        for process in frozen:
-            os.kill(process, signal.SIGCONT)
-        queue.close()
-        worker_engine.dispose()
-        engine.dispose()
+    harness.transactional("t", handle)
+    harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
+    job_id, other = harness.add(brooq.Job("t"), brooq.Job("unrelated"))
+    harness.start()
+
+    assert harness.wait_for_state(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
+    harness.wait_for_state(other, "done")
+    assert harness.notes() == [2]

@@ -1,12 +1,10 @@
-"""Jobs that are canceled, locked, reclaimed or interrupted while their transactional handler runs."""
+"""Jobs that are locked, lose their lease or are interrupted while their transactional handler runs."""
 
 from __future__ import annotations
 
 import logging
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
 from sqlalchemy import text
@@ -14,10 +12,14 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from tests.support.paused_jobs import PausedJob
 from tests.support.queues import SHORT_LEASE
 from tests.support.recording import await_statements
-from tests.support.sync_async import IDLE, MakeHarness, QueueHarness, only_async, only_sync, write_effect
+from tests.support.sync_async import IDLE, MakeHarness, only_async, only_sync, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+pytestmark = pytest.mark.extended
+
 
 LOCK_WAITERS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 SLEEPING_BACKENDS = (
@@ -25,56 +27,7 @@ SLEEPING_BACKENDS = (
 )
 
 
-class PausedJob:
-    """A transactional job whose handler has written a row and is waiting for the test."""
-
-    def __init__(self, harness: QueueHarness, **options: Any) -> None:
-        self.harness = harness
-        self.running, self.resume, self.finished = threading.Event(), threading.Event(), threading.Event()
-        harness.transactional("t", self._handle, **options)
-        harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
-        harness.start()  # before the handler may block the loop
-        (self.job_id,) = harness.add(brooq.Job("t"))
-        assert self.running.wait(WAIT_TIMEOUT)
-
-    def _handle(self, claim: brooq.Claim, session: Session) -> None:
-        write_effect(session, claim.attempt)
-        claim.chain(brooq.Job("follow-up"))
-        self.running.set()
-        try:
-            self.resume.wait(WAIT_TIMEOUT)  # ignores interruptions, even in an event loop
-            session.execute(text("SELECT 1"))
-        finally:
-            self.finished.set()
-
-    def finish(self) -> None:
-        """Let the handler return."""
-        self.resume.set()
-        assert self.finished.wait(WAIT_TIMEOUT)
-
-    def assert_rolled_back(self, outcomes: dict[str, int]) -> None:
-        """Finish the handler, then check that nothing was committed and that the next job runs."""
-        self.finish()
-        (other,) = self.harness.add(brooq.Job("unrelated"))
-        self.harness.wait_for_state(other, "done")  # proves that the only slot was freed
-        assert self.harness.notes() == [2]
-        assert self.harness.outcomes("t") == outcomes
-        assert self.harness.jobs("follow-up") == []
-
-
-def test_canceled_job_is_rolled_back(make_harness: MakeHarness) -> None:
-    paused = PausedJob(harness := make_harness(workers=1))
-    with Session(harness.engine) as session, session.begin():
-        assert brooq.cancel(session, paused.job_id)
-    before = job_row(harness.engine, paused.job_id)
-
-    paused.assert_rolled_back({"lost": 1})
-
-    assert job_row(harness.engine, paused.job_id) == before
-    assert before["state"] == "canceled"
-
-
-@pytest.mark.parametrize("committed", [False, True])
+@pytest.mark.parametrize(("make_harness", "committed"), [("sync", True), ("async", False)], indirect=["make_harness"])
 def test_settle_waits_for_uncommitted_cancel(make_harness: MakeHarness, *, committed: bool) -> None:
     paused = PausedJob(harness := make_harness(workers=1))
     with Session(harness.engine) as session:
@@ -92,7 +45,9 @@ def test_settle_waits_for_uncommitted_cancel(make_harness: MakeHarness, *, commi
         assert len(harness.jobs("follow-up")) == 1
 
 
-@pytest.mark.parametrize("level", [None, "SERIALIZABLE"])
+@pytest.mark.parametrize(
+    ("make_harness", "level"), [("sync", "SERIALIZABLE"), ("async", None)], indirect=["make_harness"]
+)
 def test_settle_waits_for_locked_row(
     make_harness: MakeHarness, level: str | None, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -110,7 +65,7 @@ def test_settle_waits_for_locked_row(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.parametrize("committed", [False, True])
+@pytest.mark.parametrize(("make_harness", "committed"), [("sync", False), ("async", True)], indirect=["make_harness"])
 def test_deadlock_with_lock_holder_rolls_back_handler(make_harness: MakeHarness, *, committed: bool) -> None:
     paused = PausedJob(harness := make_harness(workers=1, backoff_base="1h", backoff_max="1h"))
     with ThreadPoolExecutor(1) as pool, Session(harness.engine) as session:
@@ -129,7 +84,7 @@ def test_deadlock_with_lock_holder_rolls_back_handler(make_harness: MakeHarness,
     assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
 
 
-@pytest.mark.slow
+@only_sync
 def test_row_locked_beyond_lease_fails_attempt(make_harness: MakeHarness, caplog: pytest.LogCaptureFixture) -> None:
     settings = {"lease": SHORT_LEASE, "reaper_period": "1h", "backoff_base": "1h", "backoff_max": "1h"}
     paused = PausedJob(harness := make_harness(workers=1, **settings))
@@ -144,19 +99,6 @@ def test_row_locked_beyond_lease_fails_attempt(make_harness: MakeHarness, caplog
     assert harness.notes() == []
 
 
-@pytest.mark.parametrize("taken", ["locked_by = 'another worker'", "claimed_at = clock_timestamp()"])
-def test_reclaimed_job_is_rolled_back(make_harness: MakeHarness, taken: str) -> None:
-    paused = PausedJob(harness := make_harness(workers=1))
-    with harness.engine.begin() as connection:
-        connection.execute(text(f"UPDATE job SET {taken}"))
-    before = job_row(harness.engine, paused.job_id)
-
-    paused.assert_rolled_back({"lost": 1})
-
-    assert job_row(harness.engine, paused.job_id) == before
-    assert before["state"] == "processing"
-
-
 def test_lost_lease_is_rolled_back(make_harness: MakeHarness) -> None:
     paused = PausedJob(harness := make_harness(workers=1, lease=SHORT_LEASE))
     with harness.engine.begin() as connection:
@@ -166,7 +108,6 @@ def test_lost_lease_is_rolled_back(make_harness: MakeHarness) -> None:
     paused.assert_rolled_back({"lost": 1})
 
 
-@pytest.mark.slow
 def test_max_execution_timeout_is_rolled_back(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
     paused = PausedJob(harness, attempt_timeout="2s", max_execution_timeout="2500ms")

@@ -12,6 +12,8 @@ from sqlalchemy_brooq import Job
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
 
 def execute(engine: Engine, sql: str) -> None:
     with engine.begin() as connection:
@@ -46,7 +48,6 @@ def insert_old_jobs(engine: Engine, count: int) -> None:
     execute(engine, f"INSERT INTO job (topic, state, updated_at) {rows}")
 
 
-@pytest.mark.slow
 def test_retention_reduces_its_batches(
     engine: Engine, impatient: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -60,7 +61,6 @@ def test_retention_reduces_its_batches(
     assert "retention failed" not in caplog.text
 
 
-@pytest.mark.slow
 def test_retention_reduces_its_batches_after_a_slow_commit(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,7 +83,6 @@ def test_retention_that_cannot_delete_stays_healthy(
         eventually(lambda: is_healthy(queue))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("service", ["resolver", "reaper"])
 def test_other_services_reduce_their_batches(
     engine: Engine, impatient: Engine, make_queue: MakeQueue, service: str

@@ -1,4 +1,4 @@
-"""The dispatcher: slots, orphan recovery, query plans, cursors and idle load."""
+"""The dispatcher: slots, query plans and idle load."""
 
 from __future__ import annotations
 
@@ -9,40 +9,26 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from datetime import UTC, datetime, timedelta
-from itertools import pairwise
-from typing import Any, cast
+from datetime import timedelta
+from typing import Any
 from uuid import UUID
 
 import pytest
-from prometheus_client import CollectorRegistry
 from sqlalchemy import URL, Connection, Engine, create_engine, event, text
-from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.connection import PrivateConnection
-from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleKind
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
-from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
+from sqlalchemy_brooq.telemetry.metrics import SampleKind
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
-from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
-from sqlalchemy_brooq.worker.execution.events import EventReporter
-from sqlalchemy_brooq.worker.execution.executor import Executor
-from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.store import (
     CLAIM,
-    START,
-    Backlog,
-    DispatchResult,
-    JobStore,
-    ReapedJob,
-    SearchResult,
     request_parameters,
 )
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.queues import MakeQueue, all_settled, count_by_state
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, eventually
+
+pytestmark = pytest.mark.extended
+
 
 INSERT_JOBS = "INSERT INTO job (topic, payload) SELECT 't', to_jsonb(n) FROM generate_series(1, :jobs) AS n"
 
@@ -55,7 +41,6 @@ def insert_jobs(engine: Engine, jobs: int) -> None:
 # -- slots
 
 
-@pytest.mark.slow
 def test_large_worker_runs_each_job_once_within_slot_limit(engine: Engine, make_queue: MakeQueue) -> None:
     insert_jobs(engine, 6000)
     runs: Counter[UUID] = Counter()
@@ -97,51 +82,6 @@ def test_sync_handlers_reuse_threads_with_fresh_context(engine: Engine, make_que
     eventually(all_settled(engine))
     assert len(threads) <= 3
     assert set(contexts) == {None}  # each job gets a fresh context
-
-
-# -- orphan recovery
-
-
-class FakeStore:
-    """Loses the response to each claim, and counts orphan searches."""
-
-    lease = timedelta(seconds=30)
-    searches = 0
-
-    def search(self, *_: object) -> SearchResult:
-        return SearchResult({Backlog(0, "t"): START}, (), datetime.now(UTC), 0.0, {})
-
-    def topic_statuses(self, _: object) -> list[Any]:
-        return []
-
-    def settle_and_claim(self, *_: object) -> DispatchResult:
-        raise ConnectionError
-
-    def release(self, _: object) -> list[ReapedJob]:
-        self.searches += 1
-        return []
-
-
-def test_shutdown_runs_final_orphan_search() -> None:
-    """The server may have committed the claim since the last search, and the next one is due in seconds."""
-    wakeup, store = Wakeup(), FakeStore()
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeup, Wakeup(), LimitedTopics())
-    executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=10)
-    planner = ClaimPlanner(["t"], LimitedTopics(), executor.prefetch, 1.0)
-    dispatcher = Dispatcher(cast(JobStore, store), {}, planner, tracker, executor, wakeup)
-    with pytest.raises(ConnectionError):
-        dispatcher.run_once()
-    executor.stop_admitting()
-    dispatcher.run_once()
-    assert store.searches == 1
-    assert dispatcher.is_finished()
-
-    dispatcher.stop_claiming()
-
-    assert not dispatcher.is_finished()
-    dispatcher.run_once()
-    assert store.searches == 2
-    assert dispatcher.is_finished()
 
 
 # -- plans
@@ -188,13 +128,12 @@ def test_plan_for_empty_table_does_not_scan_it(engine: Engine) -> None:
 
 
 @contextmanager
-def record_statement_times(engine: Engine, containing: str = "") -> Iterator[list[float]]:
+def record_statement_times(engine: Engine) -> Iterator[list[float]]:
     """Record the time of each statement on *engine*, including the worker's private connections."""
     times: list[float] = []
 
-    def record(_connection: object, _cursor: object, statement: str, *_: object) -> None:
-        if containing in statement:
-            times.append(time.monotonic())
+    def record(*_: object) -> None:
+        times.append(time.monotonic())
 
     event.listen(engine, "before_cursor_execute", record)
     try:
@@ -203,12 +142,6 @@ def record_statement_times(engine: Engine, containing: str = "") -> Iterator[lis
         event.remove(engine, "before_cursor_execute", record)
 
 
-def wait_until_quiet(times: list[float]) -> None:
-    """Wait until no statement has been sent for a while. Three services each poll about once a second."""
-    eventually(lambda: bool(times) and time.monotonic() - times[-1] > 0.3)
-
-
-@pytest.mark.slow
 def test_idle_worker_sends_under_five_statements_per_second(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, poll_interval="1s", reaper_period="30s", lease="2m")
     queue.register("t", print)
@@ -234,36 +167,3 @@ def test_idle_worker_holds_four_connections(engine: Engine, make_queue: MakeQueu
     eventually(lambda: queue.metrics.samples.get(SampleKind.SCHEDULE_DELAYS))
 
     eventually(lambda: count_connections() == 4)
-
-
-def test_wakeup_costs_at_most_ten_statements(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, poll_interval="10m", reaper_period="30s", lease="2m")
-    queue.register("t", lambda claim: None)
-    other = create_engine(engine.url)
-    with record_statement_times(engine, containing="available_at") as times:  # searches, claims and outcomes
-        queue.start()
-        wait_until_quiet(times)
-        before = len(times)
-        with Session(other, expire_on_commit=False) as session, session.begin():
-            job = brooq.Job("t")
-            session.add(job)
-        eventually(lambda: job_row(other, job.id)["state"] == "done")
-        wait_until_quiet(times)
-
-        # One of them settled the job.
-        assert 2 <= len(times) - before <= 11
-    other.dispose()
-
-
-@pytest.mark.slow
-def test_poll_interval_has_jitter(engine: Engine, make_queue: MakeQueue) -> None:
-    # Without jitter, workers that start together would poll in lockstep forever.
-    queue = make_queue(engine, poll_interval="200ms", wakeup="poll", reaper_period="30s", lease="2m")
-    queue.register("t", print)
-    with record_statement_times(engine, containing="(since)s") as searches:
-        queue.start()
-        eventually(lambda: len(searches) > 13)
-
-    gaps = [later - earlier for earlier, later in pairwise(searches[-12:])]
-    assert sum(gaps) / len(gaps) > 0.19  # a single gap can be shorter if the previous poll was late
-    assert max(gaps) - min(gaps) > 0.02

@@ -1,49 +1,17 @@
-"""A job with ``on_failure`` gets exactly one hook, however it becomes dead or canceled."""
+"""A job with ``on_failure`` gets exactly one hook when it becomes dead or canceled."""
 
 from __future__ import annotations
 
-import threading
-from collections import Counter
-from collections.abc import Callable
-from contextlib import ExitStack
-from pathlib import Path
-from typing import Any
-from uuid import UUID
-
-import pytest
-from sqlalchemy import Engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.worker.services import hooks, resolver
-from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
-from tests.support.commands import invoke
+from tests.support.failed_jobs import add_failed, hook_of
 from tests.support.graphs import edges, end, open_resolver, resolve, statuses
-from tests.support.logs import logged_events
-from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
+from tests.support.queues import count_rows
 from tests.support.recording import capture_notifications, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
-
-
-def add_failed(engine: Engine, count: int = 1, /, **columns: str) -> list[UUID]:
-    return insert_jobs(engine, "dead", count=count, on_failure="'hook'", **columns)
-
-
-def hook_of(engine: Engine, job_id: UUID) -> Any:
-    return job_row(engine, job_id)["hook_id"]
-
-
-def replay(engine: Engine, job_id: UUID) -> UUID:
-    with engine.begin() as connection:
-        return brooq.replay(connection, job_id).id
-
-
-def parents(engine: Engine, job_id: UUID) -> list[UUID]:
-    return [parent for child, parent, _ in edges(engine) if child == job_id]
+from tests.support.waiting import job_row
 
 
 def test_hook_has_the_payload_headers_and_priority_and_nothing_else(engine: Engine) -> None:
@@ -82,31 +50,15 @@ def test_other_jobs_cost_no_statement(engine: Engine) -> None:
     assert count_rows(engine, "job") == 6
 
 
-@pytest.mark.parametrize("timing", ["NOT DEFERRABLE", "INITIALLY DEFERRED"])
-def test_locked_and_rejected_jobs_do_not_hold_up_others(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, timing: str
-) -> None:
-    monkeypatch.setattr(hooks, "BATCH_SIZE", 2)
-    ids = add_jobs(engine, *(Job("t", n, on_failure="hook") for n in range(7)))
-    end(engine, "canceled", *ids)
-    run_sql(
-        engine,
-        "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;"
-        f"CREATE CONSTRAINT TRIGGER reject AFTER INSERT ON job {timing} FOR EACH ROW WHEN (NEW.payload = '2')"
-        " EXECUTE FUNCTION reject()",
-    )
+def test_replay_gets_its_own_hook(engine: Engine) -> None:
+    (job_id,) = add_failed(engine)
+    with engine.begin() as connection:
+        copy_id, _ = brooq.replay(connection, job_id)
+        resolve(engine)
+    end(engine, "dead", copy_id)
+    resolve(engine)
 
-    with engine.begin() as other, open_resolver(engine) as service:
-        other.execute(text("SELECT FROM job WHERE payload IN ('0', '1') FOR UPDATE"))
-        for _ in range(2):
-            while service.run_once() == 0:
-                pass
-
-    assert [n for n, job_id in enumerate(ids) if not hook_of(engine, job_id)] == [0, 1, 2]
-    assert [record.job_id for record in logged_events(caplog, "JobRejected")] == [str(ids[2])]
-    run_sql(engine, "DROP TRIGGER reject ON job")
-    resolve(engine, 2)
-    assert count_rows(engine, "job WHERE topic = 'hook'") == 7
+    assert edges(engine) == {(hook_of(engine, each), each, False) for each in (job_id, copy_id)}
 
 
 def test_batch_shrinks_after_a_timeout(engine: Engine) -> None:
@@ -121,194 +73,3 @@ def test_batch_shrinks_after_a_timeout(engine: Engine) -> None:
     resolve(engine, 10)
 
     assert count_rows(engine, "job WHERE topic = 'hook'") == 3
-
-
-@pytest.mark.parametrize("replayed_after", range(5))
-def test_parent_is_never_a_replay(engine: Engine, replayed_after: int) -> None:
-    (job_id,) = add_failed(engine)
-    hook_copies = []
-    steps: list[Callable[[], object]] = [
-        lambda: resolve(engine),
-        lambda: end(engine, "canceled", hook_of(engine, job_id)),
-        lambda: hook_copies.append(replay(engine, hook_of(engine, job_id))),
-        lambda: resolve(engine, 2),
-    ]
-    steps.insert(replayed_after, lambda: replay(engine, job_id))
-
-    for step in steps:
-        step()
-    end(engine, "dead", *hook_copies)
-    hook_copies.append(replay(engine, hook_copies[0]))
-    resolve(engine, 2)
-
-    assert [parents(engine, hook) for hook in (hook_of(engine, job_id), *hook_copies)] == [[job_id]] * 3
-    assert statuses(engine, hook_copies[-1]) == ["ready"]
-    assert count_rows(engine, "job WHERE topic = 'hook'") == 3
-
-
-def test_replay_gets_its_own_hook(engine: Engine) -> None:
-    (job_id,) = add_failed(engine)
-    with engine.begin() as connection:
-        copy_id, _ = brooq.replay(connection, job_id)
-        resolve(engine)
-    end(engine, "dead", copy_id)
-    resolve(engine)
-
-    assert edges(engine) == {(hook_of(engine, each), each, False) for each in (job_id, copy_id)}
-
-
-def test_retention_keeps_the_failed_job_until_its_hook_has_succeeded(engine: Engine) -> None:
-    def purge(**settings: Any) -> None:
-        run_sql(engine, "UPDATE job SET updated_at = now() - interval '1 year'")
-        for _ in range(2):
-            Retention(transactions_on(engine), fast_config(**settings), lambda *_: None).run_once()
-
-    ids = add_failed(engine, 2)
-    purge()
-    resolve(engine)
-    purge()
-    assert statuses(engine, *ids) == ["dead", "dead"]
-
-    end(engine, "done", hook_of(engine, ids[0]))
-    end(engine, "canceled", hook_of(engine, ids[1]))
-    purge(retention_ttl_canceled="0s", retention_ttl_done="0s")
-    assert statuses(engine, *ids) == ["deleted", "dead"]
-
-    purge()
-    assert count_rows(engine, "job") == count_rows(engine, "brooq_dependency") == 0
-
-
-def test_outcome_wakes_the_resolver(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "MAX_DELAY", 3600.0)
-    queue, has_run = make_queue(engine, poll_interval="1h"), threading.Event()
-
-    @queue.task(on_failure=queue.task("hook")(has_run.set))
-    def fail() -> None:
-        raise brooq.FailJob("no")
-
-    with queue:
-        queue.enqueue(fail.job())
-        assert has_run.wait(WAIT_TIMEOUT)
-
-
-@pytest.mark.slow
-def test_burst_runs_hooks(engine: Engine, tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(
-        "import sqlalchemy_brooq as brooq\n"
-        "queue = brooq.Queue()\n"
-        "queue.task('hook')(lambda: None)\n"
-        "queue.task('fail', max_attempts=1)(lambda: 1 / 0)\n"
-    )
-    add_jobs(engine, Job("hook", depends_on=[Job("fail", on_failure="hook")], on_failure="hook"))
-    (locked,) = add_failed(engine)
-
-    with engine.connect() as other:
-        other.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": locked})
-
-        def unlock() -> None:
-            eventually(lambda: count_by_state(engine).get("done") == 2)
-            threading.Event().wait(1)  # in which a burst that ignored the job would end
-            other.rollback()
-
-        thread = threading.Thread(target=unlock)
-        thread.start()
-        result = invoke("run", "shop:queue", "--burst", "--listen=off", url=engine.url, cwd=tmp_path)
-        thread.join()
-
-    assert result.code == 0, result.err
-    assert count_by_state(engine) == {"dead": 2, "canceled": 1, "done": 3}
-
-
-def test_burst_does_not_wait_for_a_rejected_hook(engine: Engine, tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(
-        "import sqlalchemy_brooq as brooq\nqueue = brooq.Queue()\nqueue.register('hook', lambda _: None)\n"
-    )
-    add_failed(engine)
-    add_failed(engine, payload="'2'")
-    run_sql(engine, "ALTER TABLE job ADD CHECK (topic <> 'hook' OR payload <> '2')")
-
-    result = invoke("run", "shop:queue", "--burst", "--listen=off", url=engine.url, cwd=tmp_path)
-
-    assert (result.code, count_by_state(engine)) == (0, {"dead": 2, "done": 1})
-
-
-def register_failures(queue: brooq.Queue, seen: list[tuple[str, int, UUID, str]], running: list[int]) -> None:
-    @queue.task
-    def hook(way: str, n: Any) -> None:
-        (parent,) = brooq.current_claim().parents()
-        seen.append((way, n, parent.id, parent.state))
-
-    @queue.task(max_attempts=2, max_requeues=1, retry_on=OSError, on_invalid="dead")
-    def work(way: str, n: int) -> None:
-        errors = {"attempts": OSError(), "retry_on": KeyError(), "FailJob": brooq.FailJob("no")}
-        if error := {**errors, "CancelJob": brooq.CancelJob("no")}.get(way):
-            raise error
-        if way == "running":
-            running.append(n)
-            brooq.current_claim().wait(WAIT_TIMEOUT)
-
-    @queue.task(transactional=True, max_attempts=1)
-    def transactional(session: Session, way: str, n: int) -> None:
-        session.execute(text("SELECT 1 / 0"))
-
-    @queue.task(max_attempts=1, attempt_timeout="50ms")
-    def overrun(way: str, n: int) -> None:
-        claim = brooq.current_claim()
-        claim.wait(WAIT_TIMEOUT)
-        claim.check()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("count", [2, pytest.param(40, marks=pytest.mark.slow)])
-def test_every_way_of_failing_creates_one_hook(engine: Engine, make_queue: MakeQueue, count: int) -> None:
-    seen: list[tuple[str, int, UUID, str]] = []
-    running: list[int] = []
-    expected: list[tuple[str, Any, UUID, str]] = []
-    run_sql(
-        engine,
-        "CREATE TABLE probe (id uuid); CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS"
-        " $$ BEGIN INSERT INTO probe VALUES (NEW.id); RETURN NULL; END $$;"
-        "CREATE TRIGGER record AFTER INSERT ON job FOR EACH ROW WHEN (NEW.topic = 'hook') EXECUTE FUNCTION record()",
-    )
-
-    def add(
-        way: str, state: str, topic: str = "work", number: Callable[[int], Any] = int, **options: Any
-    ) -> list[UUID]:
-        jobs = [Job(topic, {"way": way, "n": number(n)}, on_failure="hook", **options) for n in range(count)]
-        ids = add_jobs(engine, *jobs)
-        expected.extend((way, number(n), job_id, state) for n, job_id in enumerate(ids) if state != "done")
-        return ids
-
-    with ExitStack() as stack:
-        for _ in range(3):
-            queue = make_queue(engine, workers=count + 2, retention_ttl="200ms", retention_period="50ms")
-            register_failures(queue, seen, running)
-            stack.enter_context(queue)
-        for way in ("attempts", "retry_on", "FailJob"):
-            add(way, "dead")
-        add("success", "done")
-        add("CancelJob", "canceled")
-        add("mismatch", "dead", number=str)
-        add("transactional", "dead", "transactional")
-        add("timeout", "dead", "overrun")
-        add("expiry", "canceled", delay="1h", expires="100ms")
-        end(engine, "dead", *add("SQL", "dead", delay="1h"))
-        waiting = add("cancel", "canceled", delay="1h")
-        add("grandchild", "canceled", depends_on=add("child", "canceled", depends_on=waiting[:1])[:1])
-        started = add("running", "canceled")
-        eventually(lambda: len(running) == count)
-        with engine.begin() as connection:
-            for job_id in (*waiting, *started):
-                brooq.cancel(connection, job_id)
-        bulk_ids = bulk.IdList(add("bulk", "canceled", delay="1h"))
-        bulk.cancel_jobs(transactions_on(engine), bulk_ids, counts=bulk.BulkResult())
-        add("max_requeues", "dead", delay="1h")
-        run_sql(
-            engine,
-            "UPDATE job SET state = 'processing', locked_by = 'gone', claimed_at = now(), locked_until = now()"
-            ", requeues = 1 WHERE payload ->> 'way' = 'max_requeues'",
-        )
-        eventually(lambda: count_rows(engine, "job") == 0)
-
-    assert Counter(seen) == Counter(expected)
-    assert count_rows(engine) == len(expected)

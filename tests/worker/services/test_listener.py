@@ -17,6 +17,9 @@ from tests.support.queues import MakeQueue, add_jobs
 from tests.support.recording import capture_notifications
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.extended
+
+
 SCHEMA = "Tea-" + "x" * 59  # needs quotes, and is too long for a channel name
 Select = Callable[[Engine, str], Engine]
 
@@ -35,7 +38,6 @@ def with_path(engine: Engine, schema: str) -> Engine:
     return create_engine(engine.url, poolclass=NullPool, connect_args={"options": options})
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("producer", "worker"), [(with_schema, with_path), (with_path, with_schema), (with_schema, with_schema)]
 )

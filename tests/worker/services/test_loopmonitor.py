@@ -15,13 +15,14 @@ from tests.support.commands import RunningWorker, command_after, render_url
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
+pytestmark = pytest.mark.extended
+
 
 def is_healthy(queue: brooq.Queue) -> bool:
     health = queue.health()
     return health is not None and health.healthy
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"local_concurrency": 5}], ids=["plain", "limited"])
 def test_blocked_event_loop(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, limits: dict[str, Any]
@@ -76,7 +77,6 @@ async def block():
 """
 
 
-@pytest.mark.slow
 def test_worker_exits_if_a_hung_handler_blocks_the_loop(tmp_path: Path, engine: Engine) -> None:
     (tmp_path / "shop.py").write_text(BLOCKING_APPLICATION)
     add_jobs(engine, Job("block"))

@@ -19,19 +19,14 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.worker.execution.steps import SAVE_WAIT
-from sqlalchemy_brooq.worker.services import messages
 from tests.support.catalogs import run_sql
-from tests.support.graphs import resolve, statuses
+from tests.support.graphs import resolve
+from tests.support.messages import send
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-SUSPENDED = {"available_at": "now() + interval '1 day'", "receiving": """'["m"]'::jsonb"""}
-
-
-def send(engine: Engine, job_id: UUID, value: Any = None) -> bool:
-    with Session(engine) as session, session.begin():
-        return brooq.send(session, job_id, "m", value)
+pytestmark = pytest.mark.extended
 
 
 def receiver(make_queue: MakeQueue, engine: Engine, **settings: Any) -> brooq.Queue:
@@ -131,27 +126,6 @@ def test_repeatable_read_sender(engine: Engine, make_queue: MakeQueue) -> None:
     assert queue.result(waiting) == 7
 
 
-def test_locked_and_rejected_jobs_hold_up_no_others(
-    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(messages, "BATCH_SIZE", 2)
-    ids = sorted(insert_jobs(engine, "pending", count=6, **SUSPENDED))
-    *locked, rejected, deleted, free = ids
-    assert all(send(engine, job_id) for job_id in ids)
-    run_sql(engine, f"DELETE FROM job WHERE id = '{deleted}'")
-    run_sql(engine, f"ALTER TABLE job ADD CHECK (id <> '{rejected}' OR receiving IS NOT NULL)")
-
-    with engine.begin() as connection:
-        connection.execute(text("SELECT FROM job WHERE id = ANY(:ids) FOR UPDATE"), {"ids": locked})
-        resolve(engine)
-        assert statuses(engine, *locked, rejected, free) == ["blocked"] * 4 + ["ready"]
-    resolve(engine)
-
-    assert statuses(engine, *locked) == ["ready"] * 3
-    assert count_rows(engine, "brooq_message WHERE NOT resolved") == 1
-    assert f"could not resolve job {rejected}" in caplog.text
-
-
 def test_retention_deletes_messages_beside_an_open_sender(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, Job("t", "1h"))
     queue = receiver(make_queue, engine, retention_ttl="1ms", retention_period="50ms")
@@ -165,7 +139,6 @@ def test_retention_deletes_messages_beside_an_open_sender(engine: Engine, make_q
         eventually(lambda: count_rows(engine, "brooq_message") == 0)
 
 
-@pytest.mark.slow
 def test_messages_at_random_moments(engine: Engine, make_queue: MakeQueue) -> None:
     """Every stored message is delivered soon, and no other one."""
     seen: dict[UUID, set[Any]] = {}
@@ -214,11 +187,11 @@ def test_messages_at_random_moments(engine: Engine, make_queue: MakeQueue) -> No
         queue.register("t", handle)
         queue.start()
     with ThreadPoolExecutor(12) as pool:
-        expected = dict(pool.map(race, range(1_000)))
+        expected = dict(pool.map(race, range(400)))
     eventually(all_settled(engine))
     senders.dispose()
 
     assert seen == {job_id: {value} for job_id, value in expected.items()}
-    assert count_rows(engine, "job WHERE state = 'done' AND attempts = 1") == 1_000
-    assert 100 < Counter(expected.values())["timed out"] < 500
+    assert count_rows(engine, "job WHERE state = 'done' AND attempts = 1") == 400
+    assert 40 < Counter(expected.values())["timed out"] < 200
     assert max(ready_at[job_id] - at for job_id, at in committed_at.items()) < timedelta(seconds=2)

@@ -21,35 +21,15 @@ from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 from tests.support.web import ApiClient
 
+pytestmark = pytest.mark.extended
+
+
 APPLICATION = """
 import sqlalchemy_brooq as brooq
 
 queue = brooq.Queue()
 queue.register("t", lambda claim: None)
 """
-
-
-def test_worker_is_listed_until_it_stops(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.WITHDRAW_TIMEOUT", 60)
-    insert_worker(engine, "killed", expires_at=datetime(2020, 1, 1, tzinfo=UTC))
-    queue = make_queue(engine, workers=3)
-    queue.register("plain", lambda _claim: None)
-    queue.register("api", lambda _claim: None, rate_limit="5/s")
-    queue.start()
-
-    (worker,) = eventually(lambda: invoke_json(engine.url, "workers"))
-
-    assert (worker["host"], worker["version"]) == (socket.gethostname(), brooq.__version__)
-    assert (worker["topics"], worker["busy"], worker["slots"]) == (["api", "plain"], 0, 3)
-    assert worker["limits"] == {"api": {"rate_limit": "5/s"}}
-    assert "api (rate_limit=5/s), plain" in invoke("workers", url=engine.url).out
-    api = ApiClient(engine, statement_timeout=timedelta(seconds=30))
-    assert api.get("workers")["workers"][0]["name"] == worker["name"]
-    assert worker["name"] in api.get_page("/workers")
-    queue.stop()
-    assert count_rows(engine, "brooq_worker") == 0
 
 
 def test_job_of_stopping_worker_does_not_look_abandoned(engine: Engine, make_queue: MakeQueue) -> None:
@@ -98,7 +78,6 @@ def test_nothing_depends_on_the_list(
     eventually(lambda: count_rows(engine, "brooq_worker"))
 
 
-@pytest.mark.slow
 def test_killed_worker_expires(engine: Engine, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(APPLICATION)
     options = ("--lease", "3s", "--listen", "off", "--wakeup", "poll")
@@ -113,3 +92,26 @@ def test_killed_worker_expires(engine: Engine, tmp_path: Path) -> None:
 
     eventually(lambda: "no worker" in invoke("stats", url=engine.url).out)
     assert seen() == []
+
+
+def test_worker_is_listed_until_it_stops(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.WITHDRAW_TIMEOUT", 60)
+    insert_worker(engine, "killed", expires_at=datetime(2020, 1, 1, tzinfo=UTC))
+    queue = make_queue(engine, workers=3)
+    queue.register("plain", lambda _claim: None)
+    queue.register("api", lambda _claim: None, rate_limit="5/s")
+    queue.start()
+
+    (worker,) = eventually(lambda: invoke_json(engine.url, "workers"))
+
+    assert (worker["host"], worker["version"]) == (socket.gethostname(), brooq.__version__)
+    assert (worker["topics"], worker["busy"], worker["slots"]) == (["api", "plain"], 0, 3)
+    assert worker["limits"] == {"api": {"rate_limit": "5/s"}}
+    assert "api (rate_limit=5/s), plain" in invoke("workers", url=engine.url).out
+    api = ApiClient(engine, statement_timeout=timedelta(seconds=30))
+    assert api.get("workers")["workers"][0]["name"] == worker["name"]
+    assert worker["name"] in api.get_page("/workers")
+    queue.stop()
+    assert count_rows(engine, "brooq_worker") == 0

@@ -1,4 +1,4 @@
-"""The sampler's schedule, with a fake clock."""
+"""The sampler's schedule and the gauges that it sets, with a fake clock."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from unittest.mock import Mock, patch
 
 import pytest
 from prometheus_client import CollectorRegistry
+from sqlalchemy import Engine
 
+from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.worker.services.maintenance import (
     MAX_SAMPLE_INTERVAL,
@@ -16,7 +18,9 @@ from sqlalchemy_brooq.worker.services.maintenance import (
     SAMPLER_IDLE_TIMEOUT,
     Sampler,
 )
+from tests.support.catalogs import run_sql
 from tests.support.clocks import Clock
+from tests.support.queues import add_jobs, transactions_on
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
@@ -71,14 +75,7 @@ def measure_intervals(sampler: FakeSampler, cache: SampleCache, kind: SampleKind
     return [later - earlier for earlier, later in pairwise(times)]
 
 
-def test_first_iteration_takes_all_samples(sampler: FakeSampler) -> None:
-    sampler.run_once()
-
-    assert set(sampler.pop_requested()) == set(SampleKind)
-
-
-@pytest.mark.parametrize("kind", SampleKind)
-@pytest.mark.parametrize("query_time", [0.0, 0.5])
+@pytest.mark.parametrize(("kind", "query_time"), [(AGES, 0.0), (ACTIVE, 0.5), (TERMINAL, 0.5), (DELAYS, 0.0)])
 def test_each_sample_follows_its_interval(
     sampler: FakeSampler, cache: SampleCache, kind: SampleKind, query_time: float
 ) -> None:
@@ -91,15 +88,6 @@ def test_each_sample_follows_its_interval(
     assert documented / 2 <= min(intervals) <= max(intervals) <= documented
 
 
-def test_early_iteration_takes_no_sample(sampler: FakeSampler, clock: Clock) -> None:
-    delay = sampler.run_once()
-    sampler.pop_requested()
-    clock.now += delay / 2
-
-    assert 0 < sampler.run_once() <= delay / 2
-    assert sampler.pop_requested() == []
-
-
 def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
     cache.on_scrape()
     clock.now += SAMPLER_IDLE_TIMEOUT - 0.1
@@ -108,17 +96,6 @@ def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache
     clock.now += IDLE_DELAY
 
     assert 0 < sampler.run_once() <= IDLE_DELAY
-    assert sampler.pop_requested() == []
-
-
-def test_start_counts_as_scrape(sampler: FakeSampler, clock: Clock) -> None:
-    clock.now += SAMPLER_IDLE_TIMEOUT - 0.1
-    sampler.run_once()
-    assert sampler.pop_requested() != []
-    clock.now += 0.1
-
-    sampler.run_once()
-
     assert sampler.pop_requested() == []
 
 
@@ -212,7 +189,28 @@ def test_scrape_wakes_thread(clock: Clock) -> None:
     sampler.join(WAIT_TIMEOUT)
 
 
-def test_idle_delay_is_bounded(sampler: FakeSampler, clock: Clock) -> None:
-    clock.now += 100 * SAMPLER_IDLE_TIMEOUT
+def test_gauges_never_keep_stale_values(engine: Engine, clock: Clock) -> None:
+    registry = CollectorRegistry()
+    metrics = Metrics(registry)
+    sampler = Sampler(transactions_on(engine), metrics.samples, clock)
 
-    assert sampler.run_once() <= IDLE_DELAY
+    def scraped() -> dict[str, float]:
+        clock.now += SAMPLE_INTERVALS[TERMINAL]
+        sampler.run_once()
+        names = ("brooq_jobs", "brooq_ready_oldest_age_seconds")
+        families = [family for family in registry.collect() if family.name in names]
+        return {sample.labels.get("state", "age"): sample.value for family in families for sample in family.samples}
+
+    add_jobs(engine, Job("m1"), Job("m1"), Job("m1"))
+    run_sql(engine, "UPDATE job SET available_at = now() - interval '3 s'")
+    zero = dict.fromkeys(("pending", "processing", "failed", "done", "dead", "canceled", "age"), 0.0)
+
+    waiting = scraped()
+    assert waiting["age"] >= 3
+    assert waiting == {**zero, "pending": 3, "age": waiting["age"]}
+    for state in ("processing", "failed", "done", "dead"):
+        lease = "locked_by = 'w', locked_until = now(), claimed_at = now()"
+        run_sql(engine, f"UPDATE job SET state = '{state}', {lease}, available_at = now() + interval '1 h'")
+        assert scraped() == {**zero, state: 3}
+    run_sql(engine, "DELETE FROM job")
+    assert scraped() == {}

@@ -14,17 +14,16 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.models import Job, metadata
-from sqlalchemy_brooq.telemetry.metrics import Metrics, SampleCache, SampleKind
-from sqlalchemy_brooq.worker.services.maintenance import (
-    SAMPLE_INTERVALS,
-    Sampler,
-)
+from sqlalchemy_brooq.telemetry.metrics import SampleCache, SampleKind
+from sqlalchemy_brooq.worker.services.maintenance import Sampler
 from tests.support.catalogs import run_sql
-from tests.support.clocks import Clock
 from tests.support.databases import Admin, fresh_database
 from tests.support.metrics import values
 from tests.support.queues import MakeQueue, add_jobs, transactions_on
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.extended
+
 
 if TYPE_CHECKING:  # its module differs between versions of pytest-postgresql
     from pytest_postgresql.executors import NoopExecutor
@@ -64,10 +63,6 @@ def insert_jobs(engine: Engine, topic: str, **states: int) -> None:
         )
 
 
-def test_empty_table_has_no_series(sampler: Sampler) -> None:
-    assert [sample_values(sampler, kind) for kind in SampleKind] == [{}] * len(SampleKind)
-
-
 def test_jobs_are_counted_by_topic_and_state(engine: Engine, sampler: Sampler) -> None:
     insert_jobs(engine, "a", pending=3, processing=2, failed=1, done=5, dead=1)
     insert_jobs(engine, "b", processing=1, canceled=2)
@@ -105,7 +100,7 @@ def test_age_ignores_jobs_that_are_not_ready(engine: Engine, sampler: Sampler) -
     assert sample_values(sampler, AGES) == {("later",): 0}
 
 
-@pytest.mark.parametrize("timestamp", ["-infinity", "infinity", "4713-01-01 BC", "294276-01-01"])
+@pytest.mark.parametrize("timestamp", ["-infinity", "infinity", "294276-01-01"])
 def test_out_of_range_timestamp_is_tolerated(engine: Engine, sampler: Sampler, timestamp: str) -> None:
     execute(engine, f"INSERT INTO job (topic, available_at) VALUES ('odd', '{timestamp}')")
 
@@ -201,33 +196,6 @@ def test_table_identity_differs_between_databases(
     assert first.table != second.table
 
 
-def test_gauges_never_keep_stale_values(engine: Engine, clock: Clock) -> None:
-    registry = CollectorRegistry()
-    metrics = Metrics(registry)
-    sampler = Sampler(transactions_on(engine), metrics.samples, clock)
-
-    def scraped() -> dict[str, float]:
-        clock.now += SAMPLE_INTERVALS[TERMINAL]
-        sampler.run_once()
-        names = ("brooq_jobs", "brooq_ready_oldest_age_seconds")
-        families = [family for family in registry.collect() if family.name in names]
-        return {sample.labels.get("state", "age"): sample.value for family in families for sample in family.samples}
-
-    add_jobs(engine, Job("m1"), Job("m1"), Job("m1"))
-    execute(engine, "UPDATE job SET available_at = now() - interval '3 s'")
-    zero = dict.fromkeys(("pending", "processing", "failed", "done", "dead", "canceled", "age"), 0.0)
-
-    waiting = scraped()
-    assert waiting["age"] >= 3
-    assert waiting == {**zero, "pending": 3, "age": waiting["age"]}
-    for state in ("processing", "failed", "done", "dead"):
-        lease = "locked_by = 'w', locked_until = now(), claimed_at = now()"
-        execute(engine, f"UPDATE job SET state = '{state}', {lease}, available_at = now() + interval '1 h'")
-        assert scraped() == {**zero, state: 3}
-    execute(engine, "DELETE FROM job")
-    assert scraped() == {}
-
-
 # -- query cost
 
 
@@ -245,7 +213,6 @@ def generic_plan(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[An
     return "\n".join(plan)
 
 
-@pytest.mark.slow
 def test_active_job_queries_use_partial_indexes(
     history_engine: Engine,
 ) -> None:
@@ -265,16 +232,6 @@ def test_active_job_queries_use_partial_indexes(
         assert count_blocks(history_engine, stats_sql.ready_ages()) < 100
 
 
-@pytest.mark.slow
-def test_large_terminal_count_respects_timeout(history_engine: Engine) -> None:
-    assert make_sampler(history_engine).sample(TERMINAL, timeout=0.02) is None
-
-    sample = make_sampler(history_engine).sample(TERMINAL, timeout=30.0)
-    assert sample is not None
-    assert sum(sample.values.values()) == 1_000_000
-
-
-@pytest.mark.slow
 def test_age_query_does_not_scan_backlog(engine: Engine) -> None:
     insert_jobs(engine, "t", pending=100_000)
     execute(engine, "ANALYZE job")

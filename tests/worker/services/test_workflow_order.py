@@ -15,9 +15,13 @@ from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
-from tests.support.graphs import chain, edges, end, resolve, statuses
+from tests.support.failed_jobs import replay
+from tests.support.graphs import chain, end, resolve, statuses
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
 from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.extended
+
 
 Drain = Callable[[], list[Any]]
 
@@ -37,11 +41,6 @@ def drain(engine: Engine, make_queue: MakeQueue) -> Drain:
         return ran
 
     return run
-
-
-def replay(engine: Engine, job_id: UUID) -> UUID:
-    with engine.begin() as connection:
-        return brooq.replay(connection, job_id).id
 
 
 def keyed(name: str, *parents: Job | UUID, key: str | None = "k", **options: Any) -> Job:
@@ -86,17 +85,6 @@ def test_replayed_parent_is_represented_by_its_latest_copy(engine: Engine, drain
     add_jobs(engine, *(Job("join", **{argument: each}) for each in parents))
 
     assert drain() == [[latest, other]] * 3
-
-
-def test_parent_that_is_listed_with_its_copy_stays_required(engine: Engine) -> None:
-    (parent,) = add_jobs(engine, Job("t"))
-    end(engine, "dead", parent)
-    copy = replay(engine, parent)
-    (child,) = add_jobs(engine, Job("t", depends_on=[parent], after=[copy]))
-
-    resolve(engine)
-
-    assert edges(engine) == {(child, copy, True)}
 
 
 def test_done_parent_is_not_replaced_by_its_copy(engine: Engine, drain: Drain) -> None:
@@ -148,10 +136,10 @@ def test_canceled_child_of_a_replayed_parent_can_be_replayed(engine: Engine, dra
 # FIFO order
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("key", ["k", None])
-@pytest.mark.parametrize("last", ["enqueue", "replay"])
-@pytest.mark.parametrize("other_parent", [False, True])
+@pytest.mark.parametrize(
+    ("key", "last", "other_parent"),
+    [("k", "enqueue", False), ("k", "replay", True), (None, "enqueue", True), (None, "replay", False)],
+)
 def test_descendants_that_overlap_a_replay_follow_their_parents(
     engine: Engine, drain: Drain, key: str | None, last: str, other_parent: bool
 ) -> None:

@@ -1,0 +1,546 @@
+"""``brooq-worker check``: each fault is detected, and following the advice fixes it."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import time
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy.exc import DBAPIError
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.admin import checks
+from sqlalchemy_brooq.admin.checks import Level, run_checks
+from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.models import REVISION
+from tests.support.catalogs import run_sql
+from tests.support.checks import ANY_AGE, findings_for, single_problem, wait_for_finding
+from tests.support.commands import brooq_worker, invoke, render_url
+from tests.support.doc_pages import read_table
+from tests.support.incident import insert_worker
+from tests.support.processes import ROOT
+from tests.support.proxies import without_notifications
+from tests.support.queues import MakeQueue
+from tests.support.rows import insert_jobs
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("short_notify_timeout")]
+
+
+def test_command_reports_passed_and_skipped_checks(database_url: URL) -> None:
+    result = invoke("check", url=database_url)
+    rows = json.loads(invoke("check", "--json", url=database_url).out)
+
+    assert (result.code, result.err) == (0, "")
+    assert re.search(rf"^ok       schema: the table job is at revision {REVISION}$", result.out, re.MULTILINE)
+    assert re.search(r"^note     topics: skipped \(pass MODULE:QUEUE", result.out, re.MULTILINE)
+    assert [row["check"] for row in rows][:3] == ["database", "version", "clock"]
+    assert {frozenset(row) for row in rows} == {frozenset({"check", "level", "text", "advice"})}
+
+
+def test_reference_lists_every_check(engine: Engine) -> None:
+    names = [f"`{finding.check}`" for finding in run_checks(engine)]
+
+    assert [row[0] for row in read_table(ROOT / "docs/reference/command-line.md", "check")] == names
+
+
+def test_checks_do_not_write(engine: Engine, database_url: URL) -> None:
+    run_sql(engine, f'ALTER DATABASE "{database_url.database}" SET default_transaction_read_only = on')
+    read_only = create_engine(database_url, poolclass=NullPool)
+
+    assert [finding.check for finding in findings_for(read_only, topics=frozenset())] == ["database"]
+
+
+def test_unsupported_and_untested_versions(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as old:
+        old.setattr(checks, "MIN_VERSION", 99)
+        assert "is not supported" in single_problem(engine, "version").text
+    monkeypatch.setattr(checks, "MAX_TESTED_VERSION", 13)
+    (finding,) = findings_for(engine, "version")
+    assert (finding.level, finding.advice) == (Level.NOTE, ())
+
+
+@pytest.mark.parametrize(("shift", "message"), [(600, "ahead of"), (-600, "behind")])
+def test_clock_skew(engine: Engine, monkeypatch: pytest.MonkeyPatch, shift: int, message: str) -> None:
+    monkeypatch.setattr(checks, "time", SimpleNamespace(time=lambda: time.time() + shift, monotonic=time.monotonic))
+
+    problem = single_problem(engine, "clock")
+
+    assert re.match(rf"this host's clock is (599|600)\.\d s {message} the server's", problem.text)
+    assert "NTP" in problem.advice[0]
+
+
+def test_undelivered_notifications(database_url: URL) -> None:
+    with without_notifications(database_url) as url:
+        engine = create_engine(url, poolclass=NullPool)
+
+        assert "set QUEUE_WAKEUP=poll" in single_problem(engine, "wake-up").advice[0]
+        assert findings_for(engine, "wake-up", wakeup="poll") == []
+
+
+def test_command_reads_settings_from_environment(database_url: URL) -> None:
+    with without_notifications(database_url) as url:
+        assert invoke("check", url=url).code == 1
+        assert invoke("check", url=url, QUEUE_WAKEUP="poll").code == 0
+    assert invoke("check", url=database_url, QUEUE_WAKEUP="perhaps").code == 2
+
+
+def test_topic_without_handler(engine: Engine) -> None:
+    insert_jobs(engine, "pending", topic="served")
+    insert_jobs(engine, "pending", topic="lonely; rm -rf ~", count=3)
+    insert_jobs(engine, "done", topic="history")
+
+    problem = single_problem(engine, "topics", topics=frozenset({"served"}))
+
+    assert "3 ready, 0 scheduled" in problem.text
+    assert problem.advice[-1] == "to discard the jobs: brooq-worker cancel --topic 'lonely; rm -rf ~'"
+    assert len(findings_for(engine, "topics", topics=frozenset())) == 2
+
+
+@pytest.mark.parametrize("topic", ["mail.sned", "Mail Send", "o'mail\\.send\x1b", "éßmail.send\t😀"])
+def test_advice_fixes_misspelled_topic(engine: Engine, topic: str) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO job (topic) VALUES (:topic)"), {"topic": topic})
+    handled = frozenset({"bank", "mail.send"})
+
+    problem = single_problem(engine, "topics", topics=handled)
+
+    assert problem.text.endswith("; did you mean mail.send?")
+    assert all(line.isprintable() for line in (problem.text, *problem.advice))
+    assert any("register a handler" in step for step in problem.advice) == (topic == "mail.sned")
+    command = problem.advice[-1].partition("--topic ")[2]
+    assert subprocess.check_output(["bash", "-c", f"printf %s {command}"], env={"LC_ALL": "C.UTF-8"}).decode() == topic
+    with engine.begin() as connection:
+        connection.exec_driver_sql(problem.advice[-2].partition(": ")[2])
+    assert findings_for(engine, "topics", topics=handled) == []
+
+
+def test_unhandled_topics_are_truncated(engine: Engine) -> None:
+    run_sql(engine, "INSERT INTO job (topic) SELECT 'topic-' || n FROM generate_series(1, 3000) n")
+
+    findings = findings_for(engine, "topics", topics=frozenset())
+
+    assert len(findings) == 11
+    assert "2,990 more topics" in findings[-1].text
+
+
+APPLICATION = """
+import sqlalchemy_brooq as brooq
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import create_async_engine
+
+mail = brooq.Queue(create_engine("{url}"), brooq.Config(wakeup="poll"))
+mail.register("mail", lambda claim: None)
+bank = brooq.Queue(create_async_engine("{url}"))
+bank.register("bank", lambda claim: None)
+"""
+
+
+def test_command_uses_database_of_queue(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(APPLICATION.format(url=render_url(database_url)))
+    insert_jobs(engine, "pending", topic="mail", available_at="now()")
+    insert_jobs(engine, "pending", topic="bank", available_at="now()")
+    insert_worker(engine, topics=["mail", "bank"])
+
+    single = brooq_worker("check", "shop:bank", cwd=tmp_path, DATABASE_URL="postgresql://127.0.0.1:1/none")
+    both = brooq_worker("check", "shop:mail", "shop:bank", cwd=tmp_path)
+
+    assert single.code == 1
+    assert "problem  topics: the topic mail has no handler" in single.out
+    assert (both.code, both.err) == (0, "")
+    assert "ok       topics: all waiting jobs have a handler (2 topics registered)" in both.out
+
+
+TENANTS = """
+import sqlalchemy_brooq as brooq
+from sqlalchemy import NullPool, create_engine
+
+def queue(topic, url="{url}", **options):
+    queue = brooq.Queue(create_engine(url, poolclass=NullPool, execution_options=options))
+    queue.register(topic, lambda claim: None)
+    return queue
+
+DOWN = "postgresql+psycopg://shop:S3cret-word@127.0.0.1:1/none"
+queues = dict(
+    {{"mail": queue("mail"), DOWN: queue("mail", DOWN)}},
+    books=queue("books", schema_translate_map={{None: "books"}}),
+    bank=queue("bank", schema_translate_map={{None: "public"}}),
+)
+"""
+
+
+def test_command_checks_each_table_once(engine: Engine, database_url: URL, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(TENANTS.format(url=render_url(database_url)))
+    run_sql(engine, "CREATE SCHEMA books")
+    migrate(engine.execution_options(schema_translate_map={None: "books"}))
+    run_sql(engine, "DROP INDEX books.job_leased; INSERT INTO books.job (topic) VALUES ('mail')")
+    run_sql(engine, "INSERT INTO job (topic, available_at) VALUES ('mail', 'infinity'), ('bank', 'infinity')")
+
+    result = invoke("check", "shop:queues", cwd=tmp_path)
+    rows = json.loads(invoke("check", "shop:queues", "--json", cwd=tmp_path).out)
+
+    down = "postgresql+psycopg://shop:***@127.0.0.1:1/none"
+    assert result.code == 1
+    assert [section.partition("\n")[0] for section in result.out.split("\n\n")] == ["mail, bank", down, "books"]
+    assert [row["queues"] for row in rows if row["check"] == "database"] == [["mail", "bank"], [down], ["books"]]
+    assert [(*row["queues"], row["check"]) for row in rows if row["level"] != "ok"] == [
+        (down, "database"),
+        ("books", "indexes"),
+        ("books", "topics"),
+    ]
+
+
+def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
+    insert_jobs(engine, "pending", topic="fresh", available_at="now() - interval '9 min'")
+    insert_jobs(engine, "pending", topic="later", available_at="now() + interval '1 h'")
+    insert_jobs(engine, "done", topic="history")
+    assert findings_for(engine, "ready jobs") == []
+    insert_jobs(engine, "failed", topic="busy", available_at="now() - interval '11 min'")
+    insert_jobs(engine, "processing", topic="busy", count=2)
+    insert_worker(engine, topics=["busy"])
+    insert_jobs(engine, "pending", topic="mail", count=2, available_at="now() - interval '3 h'")
+    insert_jobs(engine, "pending", topic="odd\n one", available_at="'-infinity'")
+
+    problem = single_problem(engine, "ready jobs")
+
+    assert re.fullmatch(
+        r"jobs have been ready for 10m or longer: 'odd\\n one' \(oldest \d+d, 0 processing\),"
+        r" mail \(oldest 3h(\d+s)?, 0 processing\), busy \(oldest 11m(\d+s)?, 2 processing\)",
+        problem.text,
+    )
+    assert "start a worker" in problem.advice[0]
+    assert "/healthz" in problem.advice[1]
+    assert invoke("check", url=database_url).code == 1
+    assert "busy (" not in invoke("check", "--long-wait", "20m", url=database_url).out
+
+
+def test_late_topic_with_a_worker_is_blamed_on_its_limit(engine: Engine) -> None:
+    insert_jobs(engine, "pending")
+    insert_worker(engine, limits={"t": {"rate_limit": "5/s"}})
+
+    problem = single_problem(engine, "ready jobs")
+
+    assert problem.text.endswith("0 processing, rate_limit=5/s)")
+    assert "brooq-worker limit" in problem.advice[0]
+    assert "start a worker" not in str(problem.advice)
+
+
+def test_invalid_schedule(engine: Engine) -> None:
+    run_sql(
+        engine,
+        "INSERT INTO brooq_schedule (name, topic, cron, last_error, paused)"
+        " VALUES ('nightly', 't', 'x', 'bad cron', false), ('off', 't', 'x', 'bad cron', true)",
+    )
+
+    assert re.search("'nightly' is invalid.*bad cron", single_problem(engine, "schedules").text)
+
+
+def test_unhandled_ready_jobs_are_reported_once(engine: Engine) -> None:
+    insert_jobs(engine, "pending", topic="mail", available_at="now() - interval '3 h'")
+
+    assert [finding.check for finding in findings_for(engine, topics=frozenset({"bank"}))] == ["topics"]
+    insert_worker(engine, topics=["mail"])
+    assert [finding.check for finding in findings_for(engine, topics=frozenset({"mail"}))] == ["ready jobs"]
+
+
+def test_unreaped_leases(engine: Engine) -> None:
+    for topic in ("w", "u", "v"):
+        insert_jobs(engine, "processing", topic=topic)
+    (oldest, _) = insert_jobs(engine, "processing", count=2)
+    insert_jobs(engine, "done")  # a finished job keeps its last lease
+    assert findings_for(engine, "leases") == []
+    run_sql(engine, "UPDATE job SET locked_until = now() - interval '3 min'")
+    run_sql(engine, f"UPDATE job SET locked_until = now() - interval '4 min' WHERE id = '{oldest}'")
+
+    problem = single_problem(engine, "leases")
+
+    assert problem.text.startswith("5 leases expired up to 4m")
+    assert problem.text.endswith(": t, u, v, w")
+    assert "start a worker" in problem.advice[0]
+    assert findings_for(engine, "leases", reaper_period=timedelta(minutes=5)) == []
+
+
+def test_jobs_whose_worker_is_gone(engine: Engine) -> None:
+    insert_jobs(engine, "processing", count=2)
+
+    assert single_problem(engine, "gone workers").text == "the worker of 2 processing jobs is gone: 'w1'"
+    insert_worker(engine)
+    assert findings_for(engine, "gone workers") == []
+
+
+def test_timed_out_check_does_not_stop_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "QUERY_TIMEOUT", timedelta(milliseconds=200))
+    with engine.begin() as other:
+        other.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
+        findings = list(run_checks(engine))
+
+    assert "leases" in {finding.check for finding in findings if finding.level is Level.UNKNOWN}
+    assert all(finding.text == "timed out after 200ms" for finding in findings if finding.level is Level.UNKNOWN)
+    assert (findings[-1].check, findings[-1].level) == ("wake-up", Level.OK)
+
+
+def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -> None:
+    run_sql(engine, f"REVOKE ALL ON job FROM {other_role.url.username}")
+
+    findings = [finding for finding in findings_for(other_role, topics=frozenset()) if finding.level.needs_attention]
+
+    assert [(finding.check, finding.level) for finding in findings] == [
+        ("privileges", Level.PROBLEM),
+        ("claim", Level.PROBLEM),
+        ("topics", Level.UNKNOWN),
+        ("workers", Level.UNKNOWN),
+        ("ready jobs", Level.UNKNOWN),
+        ("leases", Level.UNKNOWN),
+        ("gone workers", Level.UNKNOWN),
+        ("requeues", Level.UNKNOWN),
+        ("schedules", Level.UNKNOWN),
+    ]
+    assert "failed: " in findings[2].text
+    assert "permission denied for table job" in findings[2].text
+
+
+def test_newer_revision(engine: Engine) -> None:
+    run_sql(engine, "COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'")
+
+    assert "revision brooq9999" in single_problem(engine, "schema").text
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ("ALTER TABLE job RESET (fillfactor)", "the setting fillfactor is missing"),
+        (
+            "ALTER TABLE job SET (autovacuum_vacuum_threshold = 9)",
+            "autovacuum_vacuum_threshold is 9, expected 100",
+        ),
+        ("ALTER TABLE job ADD COLUMN tenant int NOT NULL", "no job can be enqueued"),
+        ("DROP INDEX job_idempotency", "the index job_idempotency is missing"),
+        (
+            "DROP INDEX job_leased; CREATE INDEX job_leased ON job (locked_by)",
+            "expected USING btree (locked_until)",
+        ),
+    ],
+)
+def test_advice_repairs_altered_table(engine: Engine, change: str, message: str) -> None:
+    for statement in change.split("; "):
+        run_sql(engine, statement)
+
+    (problem,) = findings_for(engine, topics=frozenset())
+    assert message in problem.text
+    for step in problem.advice:
+        run_sql(engine, step.partition(", or ")[0])
+
+    assert not any(finding.level.needs_attention for finding in findings_for(engine, topics=frozenset()))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE job DROP CONSTRAINT job_state",
+        "ALTER TABLE job ALTER COLUMN priority TYPE int",
+        "ALTER TABLE job ENABLE ROW LEVEL SECURITY",
+        "ALTER TABLE job SET UNLOGGED",
+    ],
+)
+def test_change_without_known_fix_is_a_problem(engine: Engine, change: str) -> None:
+    run_sql(engine, change)
+
+    assert "revert the change" in single_problem(engine, "schema").advice[0]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "CREATE INDEX mine ON job (created_at)",
+        "ALTER TABLE job ADD COLUMN tenant int",
+        "ALTER TABLE job ADD CONSTRAINT mine CHECK (attempts < 100)",
+    ],
+)
+def test_application_additions_are_notes(engine: Engine, statement: str) -> None:
+    run_sql(engine, statement)
+
+    (finding,) = findings_for(engine, topics=frozenset())
+    assert finding.level is Level.NOTE
+
+
+def test_advice_repairs_invalid_index(engine: Engine) -> None:
+    insert_worker(engine)
+    run_sql(engine, "DROP INDEX job_leased")
+    (create,) = single_problem(engine, "indexes").advice
+    with engine.begin() as other:
+        other.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+        for statement in (create, create.replace(" job_leased ", " mine ")):
+            run_until_lock_timeout(engine, statement)
+
+    builtin, custom = findings_for(engine, "indexes")
+    for problem in (builtin, custom):
+        assert "is invalid" in problem.text
+        run_sql(engine, *problem.advice)
+
+    assert findings_for(engine, topics=frozenset({"t"})) == []
+
+
+def run_until_lock_timeout(engine: Engine, statement: str) -> None:
+    """Run a statement that is aborted by a lock timeout."""
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        connection.exec_driver_sql("SET lock_timeout = '100ms'")
+        with suppress(DBAPIError):
+            connection.exec_driver_sql(statement)
+        connection.invalidate()
+
+
+def test_missing_privileges(engine: Engine, other_role: Engine) -> None:
+    problem = single_problem(other_role, "privileges")
+
+    assert "lacks UPDATE, DELETE on job; SELECT, INSERT, UPDATE, DELETE on brooq_" in problem.text
+    assert "GRANT UPDATE, DELETE ON job" in problem.advice[0]
+    for advice in problem.advice:
+        run_sql(engine, advice.removeprefix("as the owner: "))
+    assert findings_for(other_role, "privileges") == []
+
+
+def test_missing_schema_privilege_is_reported_too(engine: Engine, other_role: Engine) -> None:
+    run_sql(engine, "REVOKE USAGE ON SCHEMA public FROM PUBLIC")
+
+    tables, schema = findings_for(other_role.execution_options(schema_translate_map={None: "public"}), "privileges")
+
+    assert "GRANT UPDATE, DELETE ON public.job" in tables.advice[0]
+    assert "GRANT USAGE ON SCHEMA" in schema.advice[0]
+
+
+def test_old_transaction(engine: Engine, database_url: URL) -> None:
+    named = create_engine(database_url.update_query_dict({"application_name": "report"}), poolclass=NullPool)
+    with named.execution_options(isolation_level="REPEATABLE READ").connect() as reader, engine.connect() as idle:
+        idle.execute(text("SELECT 1"))  # holds neither a snapshot nor a transaction ID
+        pid = reader.scalar(text("SELECT pg_backend_pid()"))
+        problem = single_problem(engine, "old transactions", old_transaction=ANY_AGE)
+        message = rf"backend {pid} \(postgres, report, idle in transaction\) has had a transaction open for (0|\d+s)\b"
+        assert re.match(message, problem.text)
+        assert findings_for(engine, "old transactions", old_transaction=timedelta(minutes=1)) == []
+        with suppress(DBAPIError):
+            run_sql(engine, problem.advice[1].partition(": ")[2])
+        reader.invalidate()
+
+    eventually(lambda: findings_for(engine, "old transactions", old_transaction=ANY_AGE) == [])
+
+
+def test_old_transaction_option(engine: Engine, database_url: URL) -> None:
+    with engine.begin() as writer:
+        writer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+
+        assert invoke("check", url=database_url).code == 0
+        result = invoke("check", "--old-transaction", "0", url=database_url)
+
+    assert result.code == 1
+    assert "idle in transaction) has had a transaction open" in result.out
+    assert invoke("check", "--old-transaction", "5", url=database_url).code == 2
+
+
+def test_hidden_sessions_are_noted(engine: Engine, other_role: Engine) -> None:
+    with engine.begin() as writer:
+        writer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+        (finding,) = findings_for(other_role, "old transactions", old_transaction=ANY_AGE)
+
+    assert finding.level is Level.NOTE
+    assert finding.advice == (f"GRANT pg_read_all_stats TO {other_role.url.username}",)
+
+
+def test_too_many_dead_rows(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(checks, "DEAD_ROW_THRESHOLD", 2_000)
+    run_sql(engine, "ALTER TABLE job SET (autovacuum_enabled = off)")
+    insert_jobs(engine, "done", count=1_500)
+    for _ in range(2):
+        run_sql(engine, "UPDATE job SET updated_at = now()")
+
+    engine.dispose()  # backends flush their statistics on exit
+    problem = wait_for_finding(engine, "dead rows")
+    assert re.match(r"[23],\d{3} dead, 1,500 live \(6\d% dead\); never vacuumed", problem.text)
+    disabled = single_problem(engine, "autovacuum")
+    for step in (*disabled.advice, problem.advice[1]):
+        run_sql(engine, step)
+
+    eventually(lambda: findings_for(engine, topics=frozenset()) == [])
+
+
+def test_track_counts_disabled(engine: Engine, database_url: URL) -> None:
+    run_sql(engine, f'ALTER DATABASE "{database_url.database}" SET track_counts = off')
+
+    assert "track_counts is off" in single_problem(create_engine(database_url, poolclass=NullPool), "autovacuum").text
+
+
+@pytest.mark.parametrize(
+    ("change", "warning"),
+    [
+        ("REVOKE UPDATE ON job FROM {role}", "lacks UPDATE"),
+        ("ALTER TABLE job ENABLE ROW LEVEL SECURITY", "row-level security"),
+        ("ALTER ROLE {role} SET default_transaction_read_only = on", "default_transaction_read_only"),
+        ("ALTER TABLE job DROP COLUMN result", "result is missing"),
+        ("ALTER TABLE job ADD tenant int NOT NULL", "no job can be enqueued"),
+        ("ALTER TABLE job ADD tenant int, SET (autovacuum_vacuum_scale_factor = 0.01)", None),
+    ],
+)
+def test_start_warns_if_jobs_cannot_run(
+    engine: Engine,
+    other_role: Engine,
+    make_queue: MakeQueue,
+    caplog: pytest.LogCaptureFixture,
+    change: str,
+    warning: str | None,
+) -> None:
+    role = other_role.url.username
+    run_sql(engine, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}; {change.format(role=role)}")
+
+    with make_queue(other_role):
+        found = [message for message in caplog.messages if message.startswith("startup check")]
+
+    assert [str(warning) in message for message in found] == ([True] if warning else [])
+
+
+def test_topic_without_worker_is_reported_unless_paused(engine: Engine) -> None:
+    insert_jobs(engine, "pending", available_at="now()")
+    insert_jobs(engine, "pending", topic="typo")
+    insert_worker(engine)
+    assert single_problem(engine, "workers").text.endswith("no worker: typo")
+
+    with engine.begin() as connection:
+        brooq.pause(connection, "typo")
+
+    (finding,) = findings_for(engine, topics=frozenset({"t", "typo"}))
+    assert (finding.level, finding.text) == (Level.NOTE, "skipped paused topics: typo")
+
+
+def test_claim_that_cannot_be_planned_is_reported(engine: Engine) -> None:
+    run_sql(engine, "CREATE RULE audit AS ON UPDATE TO job DO ALSO NOTIFY audit")
+
+    assert "DO ALSO rules are not supported" in single_problem(engine, "claim").text
+
+
+def test_check_reports_foreign_key_without_index(engine: Engine) -> None:
+    run_sql(engine, 'CREATE TABLE "Order" (n int, job_id uuid REFERENCES job (id), UNIQUE (n, job_id))')
+    run_sql(engine, "CREATE TABLE invoice (job_id uuid REFERENCES job (id))")
+    run_sql(engine, "CREATE INDEX ON invoice (job_id) WHERE job_id IS NOT NULL")
+
+    result = invoke("check", url=engine.url)
+
+    assert result.code == 1
+    assert 'indexes: the foreign key "Order_job_id_fkey" has no index' in result.out
+    assert 'CREATE INDEX CONCURRENTLY ON "Order" (job_id)' in result.out
+    assert "invoice" not in result.out
+
+
+def test_healthy_database_passes(engine: Engine) -> None:
+    findings = list(run_checks(engine, topics=frozenset({"t"})))
+
+    assert {finding.level for finding in findings} == {Level.OK}
+    assert [finding.check for finding in findings] == [
+        *("database", "version", "clock", "schema", "indexes", "privileges", "claim", "topics"),
+        *("workers", "ready jobs", "leases", "gone workers", "requeues", "schedules"),
+        *("autovacuum", "dead rows", "old transactions", "wake-up"),
+    ]

@@ -1,0 +1,361 @@
+"""Unusual exceptions, results and payloads, and threads that cannot start, do not affect other jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import sys
+import threading
+from typing import Any
+
+import pytest
+from sqlalchemy import Engine, NullPool, text
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+import sqlalchemy_brooq as brooq
+from tests.support.attempts import raiser
+from tests.support.handlers import register, sync_and_async
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.rows import insert_jobs
+from tests.support.single_jobs import run_to_end
+from tests.support.threads import fail_thread_start
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+pytestmark = pytest.mark.extended
+
+
+REJECT_DONE = """
+    CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'not this one'; END $$;
+    CREATE TRIGGER reject BEFORE UPDATE ON job FOR EACH ROW
+        WHEN (NEW.topic = 'rejected' AND NEW.state = 'done') EXECUTE FUNCTION reject()
+"""
+"""An application trigger that fails, as an audit trigger might."""
+
+
+class Custom(BaseException):
+    pass
+
+
+class StrRaises(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("broken __str__")
+
+
+class UnstorableMessage(Exception):
+    def __str__(self) -> str:
+        return "a\x00b \ud800 " + "x" * 10_000
+
+
+@pytest.mark.parametrize(
+    ("kind", "error"),
+    [
+        ("sync", SystemExit(3)),
+        ("async", SystemExit(3)),
+        ("async", KeyboardInterrupt()),
+        ("async", GeneratorExit()),
+        ("sync", Custom("own")),
+        ("sync", asyncio.CancelledError()),
+        ("sync", StopIteration()),
+        ("async", StopIteration()),
+        ("async", BaseExceptionGroup("many", [ValueError("x"), Custom("y")])),
+        ("sync", StrRaises()),
+        ("sync", UnstorableMessage()),
+    ],
+    ids=lambda value: value if isinstance(value, str) else type(value).__name__,
+)
+def test_any_exception_fails_attempt_and_worker_survives(
+    engine: Engine, make_queue: MakeQueue, kind: str, error: BaseException
+) -> None:
+    bad, good = add_jobs(engine, brooq.Job("bad"), brooq.Job("good"))
+    queue = make_queue(engine, workers=1, backoff_base="1h", backoff_max="1h")
+    register(queue, "bad", kind, raiser(error))
+    register(queue, "good", kind, lambda claim: None)
+    queue.start()
+
+    eventually(lambda: job_row(engine, good)["state"] == "done")
+
+    row = eventually(lambda: (r := job_row(engine, bad))["state"] == "failed" and r)
+    assert row["attempts"] == 1
+    # Python turns a StopIteration that leaves a coroutine into a RuntimeError.
+    error_type = RuntimeError if kind == "async" and isinstance(error, StopIteration) else type(error)
+    assert row["last_error"].startswith(error_type.__name__)
+    assert row["locked_by"] is None
+    assert len(row["last_error"]) <= 4000
+    # The row is committed just before the worker gets the response.
+    eventually(lambda: (health := queue.health()) is not None and health.healthy and health.leases == 0)
+
+
+class StrExits(Exception):
+    def __str__(self) -> str:
+        raise SystemExit(3)
+
+
+class GetattrRaises(Exception):
+    def __getattribute__(self, name: str) -> Any:
+        raise ValueError(f"{name} is not accessible")
+
+
+class DelayRaises(brooq.RetryLater):
+    delay = property(lambda self: 1 / 0, lambda self, value: None)
+
+    def __init__(self) -> None:
+        super().__init__("1s", "soon")
+
+
+class StrBlocks(Exception):
+    def __init__(self) -> None:
+        super().__init__()
+        self.release = threading.Event()
+
+    def __str__(self) -> str:
+        self.release.wait(WAIT_TIMEOUT)
+        return "at last"
+
+
+def long_chain() -> BaseException:
+    error: BaseException = ValueError("first")
+    for _ in range(5000):
+        later = ValueError("later")
+        later.__cause__ = error
+        error = later
+    return error
+
+
+@pytest.mark.parametrize(
+    ("kind", "error", "text"),
+    [("async", StrExits(), "StrExits: (its __str__ raised SystemExit)"), ("sync", long_chain(), "ValueError: later")],
+    ids=["str-exits", "long-chain"],
+)
+def test_unprintable_error_is_recorded(
+    engine: Engine, make_queue: MakeQueue, kind: str, error: BaseException, text: str
+) -> None:
+    row = run_to_end(engine, make_queue, kind, raiser(error), max_attempts=1)
+
+    assert (row["state"], row["last_error"]) == ("dead", text)
+
+
+@pytest.mark.parametrize(("kind", "error"), [("sync", GetattrRaises), ("async", DelayRaises)])
+def test_error_with_raising_attributes_fails_attempt_and_frees_slot(
+    engine: Engine, make_queue: MakeQueue, kind: str, error: type[Exception], caplog: pytest.LogCaptureFixture
+) -> None:
+    def handle(claim: brooq.Claim) -> None:
+        raise error
+
+    row = run_to_end(engine, make_queue, kind, handle, workers=1)
+
+    assert (row["state"], row["attempts"]) == ("dead", 3)
+    assert row["last_error"].startswith(error.__name__)
+    assert "raise error" in caplog.text  # the traceback
+
+
+def test_blocking_error_message_hits_max_execution_timeout(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, attempt_timeout="100ms", max_execution_timeout="300ms", max_attempts=1)
+    error = StrBlocks()
+    queue.register("t", raiser(error))
+    queue.start()
+
+    eventually(all_settled(engine))
+    error.release.set()
+
+    row = job_row(engine, job_id)
+    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "MaxExecutionExceeded")
+
+
+def test_oversized_result_is_dropped(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
+    row = run_to_end(engine, make_queue, "sync", lambda claim: "x" * 2**24, options={"keep_result": True})
+
+    assert (row["state"], row["result"]) == ("done", None)
+    assert "at most 8388608 characters" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "result"), [("sync", object()), ("async", float("nan")), ("sync", "\x00")], ids=["object", "nan", "nul"]
+)
+def test_unserializable_result_is_logged_and_job_is_done(
+    engine: Engine, make_queue: MakeQueue, kind: str, result: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    row = run_to_end(engine, make_queue, kind, lambda claim: result, options={"keep_result": True})
+
+    assert (row["state"], row["result"]) == ("done", None)
+    (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
+    assert "its result could not be stored: PayloadError: the result " in record.message
+
+
+def test_result_rejected_by_server_does_not_affect_batch(engine: Engine, make_queue: MakeQueue) -> None:
+    add_jobs(engine, *(brooq.Job("t", n) for n in range(20)))
+    queue = make_queue(engine, workers=20)
+    barrier = threading.Barrier(20)
+
+    def handle(claim: brooq.Claim) -> object:
+        barrier.wait(WAIT_TIMEOUT)
+        return 10**200_000 if claim.payload == 7 else claim.payload
+
+    limit = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(0)
+    try:
+        queue.register("t", handle, brooq.HandlerOptions(keep_result=True))
+        queue.start()
+        eventually(all_settled(engine))
+    finally:
+        sys.set_int_max_str_digits(limit)
+
+    with engine.connect() as connection:
+        rows = connection.execute(text("SELECT payload, result, attempts FROM job ORDER BY id")).all()
+    assert [(payload, result) for payload, result, _ in rows] == [(n, None if n == 7 else n) for n in range(20)]
+    assert {attempts for *_, attempts in rows} == {1}
+
+
+def test_outcome_rejected_by_trigger_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
+    with engine.begin() as connection:
+        connection.execute(text(REJECT_DONE))
+    rejected, other = add_jobs(engine, brooq.Job("rejected"), brooq.Job("t"))
+    queue = make_queue(engine, workers=1, max_attempts=1, lease="10m")
+    for topic in ("rejected", "t"):
+        queue.register(topic, lambda claim: None)
+
+    queue.start()
+
+    eventually(all_settled(engine))
+    assert job_row(engine, other)["state"] == "done"
+    row = job_row(engine, rejected)
+    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "RuntimeError")
+
+
+def test_undecodable_payload_fails_only_its_job(engine: Engine, make_queue: MakeQueue) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', CAST(repeat('9', 5000) AS jsonb))"))
+    (good,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, max_attempts=2)
+    queue.register("t", lambda claim: None)
+
+    queue.start()
+
+    eventually(all_settled(engine))
+    with engine.connect() as connection:
+        states = connection.execute(text("SELECT state, attempts, last_error FROM job ORDER BY state")).all()
+    assert job_row(engine, good)["state"] == "done"
+    assert (states[0][0], states[0][1]) == ("dead", 2)
+    assert states[0][2].startswith("ValueError: Exceeds the limit")
+
+
+@pytest.mark.parametrize(
+    ("base", "cap", "low", "high"), [("5s", "60s", 30, 60), ("365d", "365d", 15_768_000, 31_536_000)]
+)
+def test_backoff_does_not_overflow(
+    engine: Engine, make_queue: MakeQueue, base: str, cap: str, low: int, high: int
+) -> None:
+    numbers = [15, 46, 63, 64, 309, 1023, 1024, 5000, 999_998, 999_999]
+    ids = add_jobs(engine, *(brooq.Job("t", number) for number in numbers))
+    with engine.begin() as connection:
+        connection.execute(text("UPDATE job SET attempts = CAST(payload AS text)::int"))
+    queue = make_queue(engine, max_attempts=1_000_000, backoff_base=base, backoff_max=cap)
+    queue.register("t", raiser(ValueError("again")))
+
+    queue.start()
+
+    eventually(lambda: all(job_row(engine, job_id)["state"] in ("failed", "dead") for job_id in ids))
+    rows = [job_row(engine, job_id) for job_id in ids]
+    assert [row["attempts"] for row in rows] == [number + 1 for number in numbers]
+    assert [row["state"] for row in rows] == ["failed"] * 9 + ["dead"]
+    delays = [(row["available_at"] - row["updated_at"]).total_seconds() for row in rows[:9]]
+    assert low <= min(delays)
+    assert max(delays) <= high
+
+
+@sync_and_async
+def test_each_job_gets_a_copy_of_the_context(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+    variable = contextvars.ContextVar("variable", default="unset")
+    add_jobs(engine, *(brooq.Job("t", n) for n in range(5)))
+    seen: list[str] = []
+
+    def handle(claim: brooq.Claim) -> None:
+        seen.append(variable.get())
+        variable.set(f"job {claim.payload}")
+
+    variable.set("host")
+    queue = make_queue(engine, workers=1)
+    register(queue, "t", kind, handle, as_handler=True)
+    queue.start()
+
+    eventually(all_settled(engine))
+    assert seen == ["host"] * 5
+
+
+def test_long_traceback_keeps_the_line_of_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, max_attempts=1)
+    database = create_async_engine(engine.url.set(drivername="postgresql+psycopg_async"), poolclass=NullPool)
+
+    @queue.task
+    async def divide() -> None:
+        async with AsyncSession(database) as session:
+            await session.execute(text("SELECT 1 / 0"))
+
+    (job_id,) = add_jobs(engine, divide.job())
+    queue.start()
+
+    trace = eventually(lambda: job_row(engine, job_id)["errors"])[0]["traceback"]
+    assert len(trace) == 4_000
+    assert "in divide" in trace
+    assert trace.endswith("division by zero")
+
+
+def test_failures_without_an_exception_from_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
+    queue, finish = make_queue(engine, max_attempts=1, max_requeues=1), threading.Event()
+    queue.handler("t", attempt_timeout="10ms", max_execution_timeout="20ms")(lambda _: finish.wait(WAIT_TIMEOUT))
+    (crashed,) = insert_jobs(engine, "processing", requeues="1")
+    with engine.begin() as connection:
+        connection.execute(text("UPDATE job SET locked_until = now()"))
+    (hung,) = add_jobs(engine, brooq.Job("t"))
+
+    queue.start()
+
+    (timeout,) = eventually(lambda: job_row(engine, hung)["errors"])
+    finish.set()
+    (crash,) = eventually(lambda: job_row(engine, crashed)["errors"])
+    assert timeout["error"].startswith("MaxExecutionExceeded")
+    assert (crash["worker"], crash["error"]) == ("w1", "lease expired 2 times")
+
+
+def test_jobs_without_thread_are_released_and_run_later(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    sync_ids = add_jobs(engine, *(brooq.Job("sync") for _ in range(6)))
+    other = add_jobs(engine, brooq.Job("async"))
+    queue = make_queue(engine, workers=2, prefetch=3)
+    queue.register("sync", lambda claim: None)
+
+    @queue.handler("async")
+    async def handle(claim: brooq.Claim) -> None:
+        pass
+
+    with pytest.MonkeyPatch.context() as patch:
+        fail_thread_start(patch, "brooq-handler-0")
+        queue.start()
+        eventually(lambda: caplog.text.count("can't start new thread") >= 2)
+        eventually(lambda: job_row(engine, other[0])["state"] == "done")
+        assert job_row(engine, sync_ids[0])["state"] != "done"
+
+    eventually(all_settled(engine))
+    assert count_by_state(engine) == {"done": 7}
+    assert {job_row(engine, job_id)["attempts"] for job_id in sync_ids} == {1}
+    eventually(lambda: (health := queue.health()) is not None and health.healthy and not health.leases)
+    assert queue.stop() is not None
+
+
+def test_worker_claims_nothing_if_listener_cannot_start(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
+    ran: list[brooq.Claim] = []
+    queue = make_queue(engine)
+    queue.register("t", ran.append)
+    fail_thread_start(monkeypatch, "brooq-listener")
+
+    for _ in range(5):
+        with pytest.raises(RuntimeError, match="new thread"):
+            queue.start()
+
+    assert ran == []
+    assert count_by_state(engine) == {"pending": 4}
