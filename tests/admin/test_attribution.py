@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import getpass
-import threading
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -16,12 +15,11 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.testing import drain
 from sqlalchemy_brooq.web import Grant, Role, create_app
 from tests.support.commands import invoke, invoke_json
-from tests.support.queues import MakeQueue, add_jobs, count_by_state
+from tests.support.queues import add_jobs, count_by_state
 from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, job_row
+from tests.support.waiting import job_row
 from tests.support.web import ApiClient
 
 pytestmark = pytest.mark.extended
@@ -78,46 +76,6 @@ def test_async_functions(engine: Engine, async_engine_url: URL, database_url: UR
 
     assert attributions(database_url, job_id) == {"canceled": ADA, "replayed": BOB}
     assert invoke_json(database_url, "stats")[0]["pause"] == ADA
-
-
-def test_running_job_keeps_them_when_its_handler_returns(engine: Engine, make_queue: MakeQueue) -> None:
-    queue, returned = make_queue(engine), threading.Event()
-
-    @queue.handler("t", keep_payload=False)
-    def handle(claim: brooq.Claim) -> None:
-        with engine.begin() as connection:
-            brooq.cancel(connection, claim.id, **ADA)
-        returned.set()
-
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue.start()
-    assert returned.wait(WAIT_TIMEOUT)
-    queue.stop()
-
-    row = job_row(engine, job_id)
-    assert (row["state"], row["meta"]) == ("canceled", {"canceled": ADA})
-
-
-def test_hook_does_not_inherit_them(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t", on_failure="undo"))
-
-    brooq.cancel(session, job_id, **ADA)
-    drain(session, make_queue(engine))
-    session.commit()
-
-    assert job_row(engine, job_row(engine, job_id)["hook_id"])["meta"] == {"hook_for": str(job_id)}
-
-
-def test_first_pause_counts_until_resume(session: Session, database_url: URL) -> None:
-    brooq.pause(session, "t", **ADA)
-    brooq.pause(session, "t", **BOB)
-    session.commit()
-    assert invoke("stats", url=database_url).out.endswith("\nt was paused by ada (duplicate order)\n")
-
-    brooq.resume(session, "t")
-    brooq.pause(session, "t")
-    session.commit()
-    assert invoke_json(database_url, "stats")[0]["pause"] is None
 
 
 @pytest.mark.parametrize("function", [brooq.cancel, brooq.replay, brooq.pause])

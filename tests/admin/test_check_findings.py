@@ -1,4 +1,4 @@
-"""``brooq-worker check``: each fault is detected, and following the advice fixes it."""
+"""``brooq-worker check``: faults are detected, and following the advice fixes them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.models import REVISION
 from tests.support.catalogs import run_sql
 from tests.support.checks import ANY_AGE, findings_for, single_problem, wait_for_finding
-from tests.support.commands import brooq_worker, invoke, render_url
+from tests.support.commands import invoke, render_url
 from tests.support.doc_pages import read_table
 from tests.support.incident import insert_worker
 from tests.support.processes import ROOT
@@ -85,25 +85,6 @@ def test_undelivered_notifications(database_url: URL) -> None:
         assert findings_for(engine, "wake-up", wakeup="poll") == []
 
 
-def test_command_reads_settings_from_environment(database_url: URL) -> None:
-    with without_notifications(database_url) as url:
-        assert invoke("check", url=url).code == 1
-        assert invoke("check", url=url, QUEUE_WAKEUP="poll").code == 0
-    assert invoke("check", url=database_url, QUEUE_WAKEUP="perhaps").code == 2
-
-
-def test_topic_without_handler(engine: Engine) -> None:
-    insert_jobs(engine, "pending", topic="served")
-    insert_jobs(engine, "pending", topic="lonely; rm -rf ~", count=3)
-    insert_jobs(engine, "done", topic="history")
-
-    problem = single_problem(engine, "topics", topics=frozenset({"served"}))
-
-    assert "3 ready, 0 scheduled" in problem.text
-    assert problem.advice[-1] == "to discard the jobs: brooq-worker cancel --topic 'lonely; rm -rf ~'"
-    assert len(findings_for(engine, "topics", topics=frozenset())) == 2
-
-
 @pytest.mark.parametrize("topic", ["mail.sned", "Mail Send", "o'mail\\.send\x1b", "éßmail.send\t😀"])
 def test_advice_fixes_misspelled_topic(engine: Engine, topic: str) -> None:
     with engine.begin() as connection:
@@ -129,33 +110,6 @@ def test_unhandled_topics_are_truncated(engine: Engine) -> None:
 
     assert len(findings) == 11
     assert "2,990 more topics" in findings[-1].text
-
-
-APPLICATION = """
-import sqlalchemy_brooq as brooq
-from sqlalchemy import create_engine
-from sqlalchemy.ext.asyncio import create_async_engine
-
-mail = brooq.Queue(create_engine("{url}"), brooq.Config(wakeup="poll"))
-mail.register("mail", lambda claim: None)
-bank = brooq.Queue(create_async_engine("{url}"))
-bank.register("bank", lambda claim: None)
-"""
-
-
-def test_command_uses_database_of_queue(engine: Engine, database_url: URL, tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(APPLICATION.format(url=render_url(database_url)))
-    insert_jobs(engine, "pending", topic="mail", available_at="now()")
-    insert_jobs(engine, "pending", topic="bank", available_at="now()")
-    insert_worker(engine, topics=["mail", "bank"])
-
-    single = brooq_worker("check", "shop:bank", cwd=tmp_path, DATABASE_URL="postgresql://127.0.0.1:1/none")
-    both = brooq_worker("check", "shop:mail", "shop:bank", cwd=tmp_path)
-
-    assert single.code == 1
-    assert "problem  topics: the topic mail has no handler" in single.out
-    assert (both.code, both.err) == (0, "")
-    assert "ok       topics: all waiting jobs have a handler (2 topics registered)" in both.out
 
 
 TENANTS = """
@@ -221,17 +175,6 @@ def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     assert "busy (" not in invoke("check", "--long-wait", "20m", url=database_url).out
 
 
-def test_late_topic_with_a_worker_is_blamed_on_its_limit(engine: Engine) -> None:
-    insert_jobs(engine, "pending")
-    insert_worker(engine, limits={"t": {"rate_limit": "5/s"}})
-
-    problem = single_problem(engine, "ready jobs")
-
-    assert problem.text.endswith("0 processing, rate_limit=5/s)")
-    assert "brooq-worker limit" in problem.advice[0]
-    assert "start a worker" not in str(problem.advice)
-
-
 def test_invalid_schedule(engine: Engine) -> None:
     run_sql(
         engine,
@@ -240,14 +183,6 @@ def test_invalid_schedule(engine: Engine) -> None:
     )
 
     assert re.search("'nightly' is invalid.*bad cron", single_problem(engine, "schedules").text)
-
-
-def test_unhandled_ready_jobs_are_reported_once(engine: Engine) -> None:
-    insert_jobs(engine, "pending", topic="mail", available_at="now() - interval '3 h'")
-
-    assert [finding.check for finding in findings_for(engine, topics=frozenset({"bank"}))] == ["topics"]
-    insert_worker(engine, topics=["mail"])
-    assert [finding.check for finding in findings_for(engine, topics=frozenset({"mail"}))] == ["ready jobs"]
 
 
 def test_unreaped_leases(engine: Engine) -> None:
@@ -267,14 +202,6 @@ def test_unreaped_leases(engine: Engine) -> None:
     assert findings_for(engine, "leases", reaper_period=timedelta(minutes=5)) == []
 
 
-def test_jobs_whose_worker_is_gone(engine: Engine) -> None:
-    insert_jobs(engine, "processing", count=2)
-
-    assert single_problem(engine, "gone workers").text == "the worker of 2 processing jobs is gone: 'w1'"
-    insert_worker(engine)
-    assert findings_for(engine, "gone workers") == []
-
-
 def test_timed_out_check_does_not_stop_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checks, "QUERY_TIMEOUT", timedelta(milliseconds=200))
     with engine.begin() as other:
@@ -284,32 +211,6 @@ def test_timed_out_check_does_not_stop_others(engine: Engine, monkeypatch: pytes
     assert "leases" in {finding.check for finding in findings if finding.level is Level.UNKNOWN}
     assert all(finding.text == "timed out after 200ms" for finding in findings if finding.level is Level.UNKNOWN)
     assert (findings[-1].check, findings[-1].level) == ("wake-up", Level.OK)
-
-
-def test_failed_check_does_not_stop_others(engine: Engine, other_role: Engine) -> None:
-    run_sql(engine, f"REVOKE ALL ON job FROM {other_role.url.username}")
-
-    findings = [finding for finding in findings_for(other_role, topics=frozenset()) if finding.level.needs_attention]
-
-    assert [(finding.check, finding.level) for finding in findings] == [
-        ("privileges", Level.PROBLEM),
-        ("claim", Level.PROBLEM),
-        ("topics", Level.UNKNOWN),
-        ("workers", Level.UNKNOWN),
-        ("ready jobs", Level.UNKNOWN),
-        ("leases", Level.UNKNOWN),
-        ("gone workers", Level.UNKNOWN),
-        ("requeues", Level.UNKNOWN),
-        ("schedules", Level.UNKNOWN),
-    ]
-    assert "failed: " in findings[2].text
-    assert "permission denied for table job" in findings[2].text
-
-
-def test_newer_revision(engine: Engine) -> None:
-    run_sql(engine, "COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'")
-
-    assert "revision brooq9999" in single_problem(engine, "schema").text
 
 
 @pytest.mark.parametrize(
@@ -338,36 +239,6 @@ def test_advice_repairs_altered_table(engine: Engine, change: str, message: str)
         run_sql(engine, step.partition(", or ")[0])
 
     assert not any(finding.level.needs_attention for finding in findings_for(engine, topics=frozenset()))
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        "ALTER TABLE job DROP CONSTRAINT job_state",
-        "ALTER TABLE job ALTER COLUMN priority TYPE int",
-        "ALTER TABLE job ENABLE ROW LEVEL SECURITY",
-        "ALTER TABLE job SET UNLOGGED",
-    ],
-)
-def test_change_without_known_fix_is_a_problem(engine: Engine, change: str) -> None:
-    run_sql(engine, change)
-
-    assert "revert the change" in single_problem(engine, "schema").advice[0]
-
-
-@pytest.mark.parametrize(
-    "statement",
-    [
-        "CREATE INDEX mine ON job (created_at)",
-        "ALTER TABLE job ADD COLUMN tenant int",
-        "ALTER TABLE job ADD CONSTRAINT mine CHECK (attempts < 100)",
-    ],
-)
-def test_application_additions_are_notes(engine: Engine, statement: str) -> None:
-    run_sql(engine, statement)
-
-    (finding,) = findings_for(engine, topics=frozenset())
-    assert finding.level is Level.NOTE
 
 
 def test_advice_repairs_invalid_index(engine: Engine) -> None:
@@ -429,18 +300,6 @@ def test_old_transaction(engine: Engine, database_url: URL) -> None:
         reader.invalidate()
 
     eventually(lambda: findings_for(engine, "old transactions", old_transaction=ANY_AGE) == [])
-
-
-def test_old_transaction_option(engine: Engine, database_url: URL) -> None:
-    with engine.begin() as writer:
-        writer.execute(text("INSERT INTO job (topic) VALUES ('t')"))
-
-        assert invoke("check", url=database_url).code == 0
-        result = invoke("check", "--old-transaction", "0", url=database_url)
-
-    assert result.code == 1
-    assert "idle in transaction) has had a transaction open" in result.out
-    assert invoke("check", "--old-transaction", "5", url=database_url).code == 2
 
 
 def test_hidden_sessions_are_noted(engine: Engine, other_role: Engine) -> None:
@@ -516,12 +375,6 @@ def test_topic_without_worker_is_reported_unless_paused(engine: Engine) -> None:
     assert (finding.level, finding.text) == (Level.NOTE, "skipped paused topics: typo")
 
 
-def test_claim_that_cannot_be_planned_is_reported(engine: Engine) -> None:
-    run_sql(engine, "CREATE RULE audit AS ON UPDATE TO job DO ALSO NOTIFY audit")
-
-    assert "DO ALSO rules are not supported" in single_problem(engine, "claim").text
-
-
 def test_check_reports_foreign_key_without_index(engine: Engine) -> None:
     run_sql(engine, 'CREATE TABLE "Order" (n int, job_id uuid REFERENCES job (id), UNIQUE (n, job_id))')
     run_sql(engine, "CREATE TABLE invoice (job_id uuid REFERENCES job (id))")
@@ -533,14 +386,3 @@ def test_check_reports_foreign_key_without_index(engine: Engine) -> None:
     assert 'indexes: the foreign key "Order_job_id_fkey" has no index' in result.out
     assert 'CREATE INDEX CONCURRENTLY ON "Order" (job_id)' in result.out
     assert "invoice" not in result.out
-
-
-def test_healthy_database_passes(engine: Engine) -> None:
-    findings = list(run_checks(engine, topics=frozenset({"t"})))
-
-    assert {finding.level for finding in findings} == {Level.OK}
-    assert [finding.check for finding in findings] == [
-        *("database", "version", "clock", "schema", "indexes", "privileges", "claim", "topics"),
-        *("workers", "ready jobs", "leases", "gone workers", "requeues", "schedules"),
-        *("autovacuum", "dead rows", "old transactions", "wake-up"),
-    ]

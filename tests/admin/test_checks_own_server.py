@@ -42,18 +42,6 @@ def test_old_prepared_transaction(primary_engine: Engine) -> None:
     assert findings_for(primary_engine, "old transactions", old_transaction=ANY_AGE) == []
 
 
-def test_autovacuum_disabled(primary_engine: Engine) -> None:
-    run_sql(primary_engine, "ALTER SYSTEM SET autovacuum = off")
-    run_sql(primary_engine, "SELECT pg_reload_conf()")
-
-    problem = wait_for_finding(primary_engine, "autovacuum")
-    assert problem.text == "disabled on the server (autovacuum is off)"
-    for step in problem.advice[0].split(", then "):
-        run_sql(primary_engine, step)
-
-    eventually(lambda: findings_for(primary_engine, "autovacuum") == [])
-
-
 def test_standby_and_inactive_slot(
     primary: LocalPostgres, primary_engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Stored errors and replays that continue, in the commands, the HTTP API and the dashboard."""
+"""Stored errors, messages and replays that continue, in the commands, the HTTP API and the dashboard."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
-from sqlalchemy_brooq.testing import run_job
+from sqlalchemy_brooq.testing import drain, run_job
 from sqlalchemy_brooq.web import auth
 from tests.support.commands import invoke
 from tests.support.queues import MakeQueue, add_jobs, count_rows
@@ -104,3 +104,55 @@ def test_restart_and_held_key(engine: Engine, database_url: URL, dead_id: UUID, 
     replay()
 
     assert (count_rows(engine, "job"), count_rows(engine, "brooq_step")) == (3, 3 if restart else 6)
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    queue = make_queue(engine)
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> None:
+        claim.receive("card", timeout="1h")
+        with suppress(TimeoutError):
+            claim.receive("review", timeout=0)
+        claim.receive("approval", timeout="3d")
+
+    return queue
+
+
+@pytest.fixture
+def job_id(engine: Engine, queue: brooq.Queue) -> UUID:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    with Session(engine) as session:
+        brooq.send(session, job_id, "card", {"pin": "s3cret", "brand": "visa"})
+        session.commit()
+        drain(session, queue)
+        session.commit()
+    return job_id
+
+
+def test_messages_are_listed_and_masked(engine: Engine, job_id: UUID) -> None:
+    api = ApiClient(engine, masks=["card.pin"])
+    job = api.get(f"jobs/{job_id}")
+
+    assert [(each["name"], each["state"], each["value"]) for each in job["messages"]] == [
+        ("card", "sent", {"pin": "•••", "brand": "visa"}),
+        ("review", "timed_out", None),
+        ("approval", "waiting", None),
+    ]
+    until = f"until {job['messages'][-1]['deadline'][:19]}Z"
+    assert (job["reason"]["code"], job["reason"]["text"]) == ("message", f"waiting for the message 'approval' {until}")
+    page, shown = api.get_page(f"/jobs/{job_id}"), invoke("show", str(job_id), url=engine.url).out
+    assert all(part in output for part in (until, "visa", "timed out") for output in (page, shown))
+    assert not any(part in page for part in ("s3cret", "Run now"))
+    assert "visa" not in invoke("show", str(job_id), "--no-payload", url=engine.url).out
+
+
+def test_operator_actions_on_a_waiting_job(engine: Engine, queue: brooq.Queue, job_id: UUID) -> None:
+    api = ApiClient(engine)
+    assert "waits for a message" in api.post(f"jobs/{job_id}/run", code=409)["detail"]
+    with Session(engine) as session, session.begin():
+        assert not drain(session, queue)
+    with engine.begin() as connection:
+        assert brooq.send(connection, job_id, "approval")
+    assert "has arrived" in api.get(f"jobs/{job_id}")["reason"]["text"]

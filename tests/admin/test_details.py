@@ -7,9 +7,7 @@ from datetime import UTC, datetime
 from sqlalchemy import Engine
 
 from tests.support.commands import invoke, invoke_json
-from tests.support.dashboard import (
-    job_reason,
-)
+from tests.support.dashboard import job_reason
 from tests.support.incident import failed_attempt, insert_steps, insert_worker, update_job
 from tests.support.rows import insert_jobs
 from tests.support.web import ApiClient

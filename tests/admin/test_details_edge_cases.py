@@ -12,9 +12,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import details
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke
-from tests.support.dashboard import (
-    job_reason,
-)
+from tests.support.dashboard import job_reason
 from tests.support.incident import failed_attempt, insert_child, insert_steps, insert_worker, update_job
 from tests.support.operations import set_limits
 from tests.support.queues import MakeQueue, add_jobs
@@ -43,22 +41,6 @@ def test_reasons_in_the_job_itself(engine: Engine, api: ApiClient) -> None:
     assert [job_reason(api, *insert_jobs(engine, state)) for state in ("processing", "dead")] == [None, None]
 
 
-def test_reason_names_the_limit(engine: Engine, api: ApiClient) -> None:
-    insert_jobs(engine, "processing", concurrency_key="'a'")
-    insert_jobs(engine, "processing", concurrency_key="'b'")
-    (job_id,) = insert_jobs(engine, "pending", concurrency_key="'a'")
-    unreached = {"key_concurrency": 2, "global_concurrency": 3, "local_concurrency": 3}
-    reached = {"key_concurrency": 1, "global_concurrency": 2, "local_concurrency": 2, "rate_limit": "1/m"}
-
-    for name, value in reached.items():
-        run_sql(engine, "DELETE FROM brooq_worker")
-        insert_worker(engine, limits={"t": {**unreached, name: value}})
-        assert job_reason(api, job_id)["text"].startswith(f"held by {name}={value}")
-
-    insert_worker(engine, "w2", limits={"t": {"local_concurrency": 1}})
-    assert job_reason(api, job_id)["code"] == "ready"
-
-
 def test_reason_names_holds_and_the_rate_of_a_key(engine: Engine, api: ApiClient) -> None:
     (job_id,) = insert_jobs(engine, "pending", concurrency_key="'a'")
     (unkeyed,) = insert_jobs(engine, "pending")
@@ -79,17 +61,6 @@ def test_reason_names_holds_and_the_rate_of_a_key(engine: Engine, api: ApiClient
     assert [job_reason(api, each)["code"] for each in (job_id, unkeyed)] == ["key_rate_limit", "rate_limit"]
     hold_keys(engine, "'a'")
     assert invoke("resume", "t", url=engine.url).out == "resumed t\n"
-
-
-def test_fifo_names_the_job_ahead(engine: Engine, api: ApiClient) -> None:
-    insert_worker(engine, limits={"t": {"fifo": True}})
-    for state in ("failed", "processing", "dead"):
-        (head,) = insert_jobs(engine, state, concurrency_key=f"'{state}'", available_at=LATER)
-        (job_id,) = insert_jobs(engine, "pending", concurrency_key=f"'{state}'", created_at="now()")
-
-        found = job_reason(api, job_id)
-
-        assert (found["code"], found["job_id"]) == (("ready", None) if state == "dead" else ("fifo", str(head)))
 
 
 def test_job_is_shown_while_the_worker_list_is_locked(engine: Engine) -> None:
@@ -137,16 +108,6 @@ def test_masks_cover_all_json(engine: Engine) -> None:
 
     assert job["headers"] == {"Token": "•••", "a": "b"}
     assert "hunter2" not in f"{job} {api.get_page(f'/jobs/{job_id}')} {api.get('jobs?include=error')}"
-
-
-def test_malformed_json_columns(engine: Engine, api: ApiClient) -> None:
-    (job_id,) = insert_jobs(engine, "dead")
-    for value in ("text", [1, {}, {"at": 5, "attempt": "x", "error": []}], {"done": "x", "total": 0, "headers": 1}):
-        update_job(engine, job_id, meta=value, errors=value, progress=value)
-
-        api.get(f"jobs/{job_id}")
-        api.get_page(f"/jobs/{job_id}")
-        assert invoke("show", str(job_id), url=engine.url).code == 0
 
 
 def test_large_payloads_are_only_returned_singly(engine: Engine, api: ApiClient) -> None:

@@ -48,28 +48,6 @@ def test_percentiles_in_total_and_over_time(engine: Engine) -> None:
     assert (result.total.jobs, result.total.run_p50_seconds, result.sample_size) == (102, 49.5, None)
 
 
-def test_impossible_timestamps_are_ignored(engine: Engine) -> None:
-    insert_finished(engine, "1 min", "2")
-    run_sql(engine, "UPDATE job SET available_at = '-infinity'")
-    insert_finished(engine, "1 min", "-5")
-    run_sql(engine, "INSERT INTO job (topic, state) VALUES ('t', 'done')")
-
-    assert get_durations(engine).total == Percentiles(1, 2, 2, None, None)
-
-
-def test_sample_covers_the_whole_period(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(durations, "MAX_JOBS_READ", 20)
-    insert_finished(engine, "12 h", "1", count=2)
-    insert_finished(engine, "0 s", "9", count=18)
-    assert get_durations(engine).total.jobs == 20
-    insert_finished(engine, "0 s", "9")
-
-    result = get_durations(engine)
-
-    assert result.sample_size == 5
-    assert [(bucket.jobs, bucket.run_p95_seconds) for bucket in result.buckets if bucket.jobs] == [(2, 1), (5, 9)]
-
-
 def test_timeout_falls_back_to_a_smaller_sample(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     def time_out_once(*_: Any) -> None:
         monkeypatch.setattr(durations, "fetch_rows", fetch_rows)

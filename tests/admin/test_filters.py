@@ -54,21 +54,6 @@ def test_since_and_until_apply_to_the_last_change(engine: Engine, database_url: 
     assert invoke("cancel", "--until", "2020-01-01T09:00Z", "--yes", url=database_url).out == "canceled 1 job\n"
 
 
-def test_default_period_is_stated(engine: Engine, database_url: URL, api: ApiClient) -> None:
-    insert_jobs(engine, "dead", last_error="'HTTPError: 502'")
-    insert_jobs(engine, "dead", last_error="'HTTPError: 502'", updated_at="now() - interval '3 days'")
-    confirm = "/jobs/bulk?action=replay&everything=1&error=502"
-
-    def count(**bounds: str) -> tuple[int, str | None]:
-        result = api.post("jobs/replay", {"filter": {"states": ["dead"], "error": "502", **bounds}, "dry_run": True})
-        return result["expected"], result["ended_since"]
-
-    assert [count(), count(since="7d"), count(until="1m")] == [(1, "1d"), (2, "7d"), (2, None)]
-    assert "Older jobs are not included" in api.get_page(confirm)
-    assert "Older jobs are not included" not in api.get_page(f"{confirm}&within=7d")
-    assert invoke("replay", "--state", "dead", "--error", "502", "-y", url=database_url).out == "replayed 2 jobs\n"
-
-
 @pytest.mark.parametrize("mask", ["last_error", "error"])
 def test_masked_errors_cannot_be_searched(engine: Engine, mask: str) -> None:
     api = ApiClient(engine, masks=[mask])

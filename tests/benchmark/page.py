@@ -12,14 +12,7 @@ from tests.benchmark import goals, soak
 from tests.benchmark.applications import CONCURRENCY, ROUND_TRIP_MS
 from tests.benchmark.contestants.applications import APPLICATIONS
 from tests.benchmark.contestants.peers import PEERS
-from tests.benchmark.report import (
-    by_repetition,
-    format_errors,
-    format_row,
-    load_results,
-    summarize,
-    values_of,
-)
+from tests.benchmark.report import by_repetition, format_errors, format_row, load_results, summarize, values_of
 from tests.benchmark.runner import Result
 
 PAGE_PATH: Final = Path(__file__).parents[2] / "docs/performance.md"

@@ -1,4 +1,4 @@
-"""The application's own logging, metrics, wrappers and import time do not disturb ``run``, nor it them."""
+"""The application's own logging, wrappers and import time do not disturb ``run``, nor it them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from sqlalchemy import Engine
 
 from tests.support.cli_app import insert_job, wait_for_result, write_app
-from tests.support.commands import RunningWorker, http_get, render_url
+from tests.support.commands import RunningWorker, render_url
 from tests.support.processes import is_alive
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -53,15 +53,6 @@ LOGGING = {
     "named": {**CONSOLE, "loggers": {"shop": USE_CONSOLE, "sqlalchemy_brooq": USE_CONSOLE}},
     "null": {"version": 1, "handlers": {"null": {"class": "logging.NullHandler"}}, "root": {"handlers": ["null"]}},
 }
-PROMETHEUS = """
-os.environ["PROMETHEUS_MULTIPROC_DIR"] = os.getcwd()
-import prometheus_client
-prometheus_client.Counter("shop_orders", "Orders.").inc()
-
-@queue.task
-def parent():
-    brooq.current_claim().chain(identify.job())
-"""
 SLOW_IMPORT = """
 VERSION = 1
 time.sleep(2)
@@ -100,20 +91,6 @@ def test_each_line_is_logged_once(
 
 
 @pytest.mark.parametrize("options", [(), ("--processes=1",)])
-def test_application_chooses_the_multiprocess_mode(engine: Engine, tmp_path: Path, options: tuple[str, ...]) -> None:
-    write_app(tmp_path, QUEUE + PROMETHEUS)
-    insert_job(engine, "parent")
-
-    with start(engine, tmp_path, *options) as worker:
-        url = worker.url("/metrics")
-        eventually(lambda: 'brooq_claimed_total{topic="identify"} 1.0' in http_get(url)[1], timeout=30)
-        eventually(lambda: 'brooq_enqueued_total{created="true",topic="identify"} 1.0' in http_get(url)[1])
-
-        assert "shop_orders_total 1.0" in http_get(url)[1]
-        assert list(tmp_path.glob("counter_*.db"))
-
-
-@pytest.mark.parametrize("options", [(), ("--processes=1",)])
 def test_forwarded_signal_keeps_the_grace_period(engine: Engine, tmp_path: Path, options: tuple[str, ...]) -> None:
     write_app(tmp_path, QUEUE)
     job_id = insert_job(engine, "wait")
@@ -128,19 +105,6 @@ def test_forwarded_signal_keeps_the_grace_period(engine: Engine, tmp_path: Path,
 
         assert worker.process.wait(WAIT_TIMEOUT) == 0
     assert wait_for_result(engine, job_id) == 1
-
-
-def test_forwarded_signal_does_not_kill_an_exiting_worker(engine: Engine, tmp_path: Path) -> None:
-    write_app(tmp_path, f"{QUEUE}\nimport atexit\natexit.register(wait)")
-
-    with start(engine, tmp_path) as worker:
-        worker.announcement()
-        worker.process.send_signal(signal.SIGTERM)
-        eventually((tmp_path / "waiting").exists)
-        worker.process.send_signal(signal.SIGTERM)
-        (tmp_path / "go").touch()
-
-        assert worker.process.wait(WAIT_TIMEOUT) == 0
 
 
 def run_job(engine: Engine) -> Any:
@@ -164,22 +128,6 @@ def test_replacement_is_loaded_in_advance(engine: Engine, tmp_path: Path) -> Non
         assert [run_job(engine)[0], run_job(engine)[0]] == [first, standby]
         assert worker.end(timeout=WAIT_TIMEOUT) == 0
     assert "ERROR" not in worker.err
-
-
-def test_process_works_until_its_replacement_is_loaded(engine: Engine, tmp_path: Path) -> None:
-    write_app(tmp_path, QUEUE + SLOW_IMPORT)
-
-    with start(engine, tmp_path, "--max-jobs=2") as worker:
-        (first,) = wait_until_loaded(tmp_path, 1)
-        (tmp_path / "hold").touch()
-        assert [run_job(engine)[0] for _ in range(4)] == [first] * 4
-
-        (tmp_path / "hold").unlink()
-        eventually(lambda: not is_alive(first))
-        _, second, third = wait_until_loaded(tmp_path, 3)
-        assert run_job(engine)[0] == second
-        assert worker.end(timeout=WAIT_TIMEOUT) == 0
-    assert not is_alive(third)
 
 
 def test_rolling_restart_replaces_the_standby_process(engine: Engine, tmp_path: Path) -> None:

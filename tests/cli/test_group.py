@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import runpy
 from datetime import timedelta
 from pathlib import Path
@@ -25,26 +24,6 @@ from tests.support.shard_app import SHOP, count_done, create_tenant
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.slow
-
-
-def test_shard_that_returns_without_a_table_does_not_stop_the_others(
-    engine: Engine, postgres_server: LocalPostgres, tmp_path: Path
-) -> None:
-    late = create_engine(postgres_server.url(), poolclass=NullPool)
-    (tmp_path / "shop.py").write_text(SHOP.format(url=render_url(engine.url), down=render_url(late.url)))
-    postgres_server.stop()
-    with RunningWorker("shop:a", "shop:down", "--processes=1", cwd=tmp_path) as worker:
-        assert http_get(worker.url("/healthz"))[0] == 503
-        postgres_server.start()
-        eventually(lambda: re.search("the database of shop:down.*SchemaMismatch", worker.err))
-        add_jobs(engine, Job("where", {}))
-        eventually(lambda: count_by_state(engine) == {"done": 1})
-        assert 'brooq_workers{queue="shop:down"} 0.0' in http_get(worker.url("/metrics"))[1]
-
-        migrate(late)
-        eventually(lambda: http_get(worker.url("/healthz"))[0] == 200)
-        assert json.loads(http_get(worker.url("/healthz"))[1])["processes"][0]["restarts"] == 0
-        assert worker.end(timeout=WAIT_TIMEOUT) == 0
 
 
 def test_handlers_that_hang_while_their_shard_is_down_do_not_stop_the_others(

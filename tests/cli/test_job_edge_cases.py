@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import signal
 from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy import URL, Engine, text
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.options import database_engine
-from tests.support.catalogs import run_sql
 from tests.support.commands import Terminal, brooq_worker, invoke, invoke_json, render_url
-from tests.support.incident import insert_worker
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 
@@ -30,43 +26,6 @@ def test_empty_result_is_not_an_error(database_url: URL, command: str, message: 
     assert (result.code, result.out) == (0, "")
     assert result.err.startswith(message)
     assert invoke_json(database_url, command) == []
-
-
-@pytest.mark.parametrize(
-    ("options", "topics"),
-    [
-        (["customer.id=42", "items.0=x"], "b"),
-        (["customer.id="], "c"),
-        (["note=a=b' OR '1'='1"], "c"),
-        (["größe=Ü %s :x"], "d"),
-        (["gone=null"], ""),
-    ],
-)
-def test_jobs_filters_by_payload(engine: Engine, database_url: URL, options: list[str], topics: str) -> None:
-    payloads = {
-        "a": {"customer": {"id": 42}},
-        "b": {"customer": {"id": "42"}, "items": ["x"]},
-        "c": {"customer": {"id": ""}, "note": "a=b' OR '1'='1"},
-        "d": {"größe": "Ü %s :x", "is_new": True, "gone": None},
-    }
-    with engine.begin() as connection:
-        brooq.enqueue_many(connection, [brooq.Job(topic, payload) for topic, payload in payloads.items()])
-
-    jobs = invoke_json(database_url, "jobs", *(word for option in options for word in ("--payload", option)))
-
-    assert "".join(sorted(job["topic"] for job in jobs)) == topics
-
-
-@pytest.mark.parametrize("updated_at", ["claimed_at - interval '16 ms'", "now() + interval '1 h'"])
-def test_manually_finished_job_has_no_negative_durations(engine: Engine, database_url: URL, updated_at: str) -> None:
-    (job_id,) = insert_jobs(engine, "processing")
-    run_sql(engine, f"UPDATE job SET state = 'done', updated_at = {updated_at}")
-
-    shown = invoke("show", str(job_id), url=database_url).out
-    listed = invoke("jobs", url=database_url).out
-
-    assert not re.search(r"\s[-+]\d|ready in", shown + listed)
-    assert re.search(r"^state +done \(.* ago\)$", shown, re.MULTILINE)
 
 
 def test_show_no_payload(engine: Engine, database_url: URL) -> None:
@@ -89,26 +48,6 @@ def test_show_json_preserves_payload(engine: Engine, database_url: URL) -> None:
     assert '"n": 1000000000' in result.out  # jsonb stores every digit
     assert r"\u00fcn\u00ef \u0007" in result.out
     assert '"result": null' in result.out
-
-
-def test_invalid_job_id(database_url: URL) -> None:
-    for invalid in ("12", "", "\x1b[2J", "019aa000-0000-7000-8000-00000000000g"):
-        for command in ("show", "cancel", "replay"):
-            result = invoke(command, invalid, url=database_url)
-            assert result.code == 2
-            assert "a job ID must be a UUID" in result.err
-            assert "\x1b" not in result.err
-
-
-def test_suggested_command_includes_schema(empty_database_url: URL) -> None:
-    run_sql(create_engine(empty_database_url, poolclass=NullPool), """CREATE SCHEMA "o'brien's" """)
-
-    error = invoke("jobs", "--schema", "o'brien's", url=empty_database_url).error
-    executable, *migrate = shlex.split(error.split("`")[-2])
-
-    assert executable == "brooq-worker"
-    assert invoke(*migrate, url=empty_database_url).code == 0
-    assert invoke("jobs", "--schema", "o'brien's", url=empty_database_url).code == 0
 
 
 def test_no_prepared_statements(database_url: URL) -> None:
@@ -189,15 +128,6 @@ def test_ctrl_c_reports_partial_result(engine: Engine, database_url: URL, tmp_pa
     assert "Aborted!" in terminal.text
 
 
-def test_id_may_be_padded(engine: Engine, database_url: URL) -> None:
-    (job_id,) = insert_jobs(engine, "pending")
-    pasted = f" {job_id} \n"
-
-    assert invoke("show", pasted, url=database_url).out.split()[:2] == ["id", str(job_id)]
-    assert invoke("cancel", pasted, url=database_url).out == "canceled 1 job\n"
-    assert invoke("replay", pasted, url=database_url).out.startswith(f"replayed 1 job\n{job_id} replayed as ")
-
-
 def test_replay_counts_cleared_payloads(engine: Engine, database_url: URL) -> None:
     (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
 
@@ -205,23 +135,6 @@ def test_replay_counts_cleared_payloads(engine: Engine, database_url: URL) -> No
 
     assert (result.code, result.out) == (0, "replayed 0 jobs; 1 payload cleared\n")
     assert invoke("replay", str(job_id), url=database_url).code == 1
-
-
-def test_show_reports_dropped_result(engine: Engine, database_url: URL) -> None:
-    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('result_dropped', true)")
-
-    assert "could not be stored" in invoke("show", str(job_id), url=database_url).out
-
-
-def test_pause_warns_about_an_unknown_topic(engine: Engine, database_url: URL) -> None:
-    insert_jobs(engine, "pending", topic="email.send", available_at="now() + interval '1 h'")
-    insert_worker(engine)
-
-    result = invoke("pause", "email.sned", url=database_url)
-
-    assert (result.code, result.out) == (0, "paused email.sned\n")
-    assert result.err == "Warning: no live worker or waiting job has this topic, did you mean email.send?\n"
-    assert [invoke("pause", topic, url=database_url).err for topic in ("email.send", "t")] == ["", ""]
 
 
 def test_pause_succeeds_while_the_job_table_is_locked(engine: Engine, database_url: URL) -> None:

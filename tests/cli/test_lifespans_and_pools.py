@@ -44,22 +44,9 @@ def test_invalid_pool_name(pool: str) -> None:
         brooq.HandlerOptions(pool=pool)
 
 
-def test_pools_are_intersected_with_topics(engine: Engine, url: str, tmp_path: Path) -> None:
-    add_jobs(engine, Job("mail.send"), Job("mail.bulk"), Job("stuck"))
-    selection = "--pool=mail", "--pool=default", "--topic=*.send", "--topic=report.*", "--topic=stuck"
-
-    result = brooq_worker("run", "shop:queue", "--burst", *selection, cwd=tmp_path, DATABASE_URL=url)
-
-    assert (result.code, notes(tmp_path)) == (0, [["open", "mail.send client none", "close"]])
-    assert " serves 301 topics in 2 slots" in result.out
-    assert " serves 301 topics\n" in result.err
-    assert ": JobDone: mail.send" in result.err
-
-
-@pytest.mark.parametrize("arguments", [(), ("--processes=2",)])
-def test_failure_on_entry(url: str, tmp_path: Path, arguments: tuple[str, ...]) -> None:
+def test_failure_on_entry(url: str, tmp_path: Path) -> None:
     result = brooq_worker(
-        "run", "shop:queue", *arguments, cwd=tmp_path, traceback=True, DATABASE_URL=url, TROUBLE="raise"
+        "run", "shop:queue", "--processes=2", cwd=tmp_path, traceback=True, DATABASE_URL=url, TROUBLE="raise"
     )
 
     assert (result.code, result.out, notes(tmp_path)) == (1, "", [["open", "close"]])

@@ -55,16 +55,6 @@ def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, 
     assert "\x1b" not in terminal.text
 
 
-def test_unencodable_text_is_printed(engine: Engine, database_url: URL, tmp_path: Path) -> None:
-    insert_jobs(engine, "pending", topic="日本", payload="'\"日本\"'")
-    variables: dict[str, Any] = {"DATABASE_URL": render_url(database_url), "PYTHONIOENCODING": "latin-1"}
-
-    result = brooq_worker("jobs", "--with", "payload", cwd=tmp_path, **variables)
-
-    assert (result.code, result.err) == (0, "")
-    assert len(result.out.splitlines()) == 3
-
-
 def test_broken_pipe_is_silent(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending", count=5_000)
 

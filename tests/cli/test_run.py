@@ -22,15 +22,7 @@ from sqlalchemy_brooq.config import SETTINGS
 from sqlalchemy_brooq.models import REVISION
 from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, insert_job, wait_for_result, write_app
 from tests.support.cli_pool_app import notes, write_pool_app
-from tests.support.commands import (
-    SECRET,
-    UNREACHABLE_URL,
-    RunningWorker,
-    brooq_worker,
-    http_get,
-    invoke,
-    render_url,
-)
+from tests.support.commands import SECRET, UNREACHABLE_URL, RunningWorker, brooq_worker, http_get, invoke, render_url
 from tests.support.queues import add_jobs, all_settled, count_by_state
 from tests.support.shard_app import create_tenant
 from tests.support.supervised_app import (

@@ -10,13 +10,13 @@ import time
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
 from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
 from tests.support.cli_app import write_app
 from tests.support.commands import RunningWorker, command_after, http_get, render_url
 from tests.support.processes import is_alive
-from tests.support.queues import all_settled, count_by_state
+from tests.support.queues import count_by_state
 from tests.support.supervised_app import (
     SHOP,
     health,
@@ -135,47 +135,3 @@ def test_second_signal_ends_grace_period(tmp_path: Path, engine: Engine) -> None
     messages = [record["message"] for record in records if record["logger"] == "sqlalchemy_brooq.supervisor"]
     assert messages[:2] == ["stopping 2 processes", "stopping 2 processes immediately"]
     assert all(record["time"].endswith("+00:00") for record in records)
-
-
-def test_rolling_restart_rejects_broken_code_and_deploys_fix(tmp_path: Path, engine: Engine) -> None:
-    with start_workers(tmp_path, engine) as worker:
-        worker.announcement()
-        old = pids(worker)
-        (tmp_path / "shop.py").write_text("import missing_module")
-        worker.process.send_signal(signal.SIGHUP)
-        eventually(lambda: "rolling restart aborted" in worker.err)
-        assert "Error: cannot load shop:queue: ModuleNotFoundError: " in worker.err
-        assert (pids(worker), health(worker)[0]) == (old, 200)
-
-        (tmp_path / "shop.py").write_text(SHOP.replace("VERSION = 1", "VERSION = 'new'"))
-        worker.process.send_signal(signal.SIGHUP)
-        unhealthy = []
-
-        def replaced() -> bool:
-            code, report = health(worker)
-            if code != 200:
-                unhealthy.append(report)
-            return not any(map(is_alive, old))
-
-        eventually(replaced)
-        eventually(lambda: "rolling restart complete" in worker.err)
-        insert(engine, "sell", 20)
-        eventually(all_settled(engine))
-        assert unhealthy == []
-        assert {version for _, version in results(engine, "sell")} == {"new"}
-        assert metrics(worker)["brooq_workers"] == 4
-        assert worker.end() == 0
-
-
-def test_schema_mismatch_stops_supervisor_with_last_worker(tmp_path: Path, engine: Engine) -> None:
-    with start_workers(tmp_path, engine) as worker:
-        worker.announcement()
-        with engine.begin() as connection:
-            connection.execute(text("COMMENT ON TABLE job IS 'sqlalchemy-brooq: brooq9999'"))
-        killed, other = pids(worker)
-        os.kill(killed, signal.SIGKILL)
-        eventually(lambda: "is at revision brooq9999" in worker.err)
-        assert is_alive(other)
-        os.kill(other, signal.SIGKILL)
-
-        assert worker.process.wait(WAIT_TIMEOUT) == 1

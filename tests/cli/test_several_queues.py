@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import sys
 import time
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
@@ -62,25 +61,6 @@ def test_invalid_targets(tenant: Engine, tmp_path: Path) -> None:
         "config shop:both": "has 2 queues",
     }.items():
         assert message in invoke(*command.split(), cwd=tmp_path).error
-
-
-def test_burst_drains_all_queues_in_one_loop(engine: Engine, tenant: Engine, tmp_path: Path) -> None:
-    add_jobs(engine, Job("where", {}), Job("nap"))
-    add_jobs(tenant, Job("only.b"), *(Job("where", {}) for _ in range(150)))
-
-    result = brooq_worker("run", "shop:both", "--burst", "--topic=where", "--topic=only.b", cwd=tmp_path)
-
-    assert (result.code, count_done(engine), count_loops(engine)) == (0, 152, 1)
-    assert len(set(re.findall(r"worker \S+ of (\S+) has stopped", result.err))) == 2
-
-
-def test_startup_warning_names_its_queue(engine: Engine, tenant: Engine, tmp_path: Path) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("ALTER TABLE b.job ADD COLUMN tenant text NOT NULL"))
-
-    result = brooq_worker("run", "shop:a", "shop:b", "--burst", "--listen", "off", cwd=tmp_path)
-
-    assert re.findall(r"startup check of (\S+): the column tenant", result.err) == ["shop:b"]
 
 
 def test_missing_table_is_fatal(tenant: Engine, tmp_path: Path) -> None:

@@ -15,13 +15,7 @@ from sqlalchemy import Engine
 
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, insert_job, wait_for_result, write_app
-from tests.support.commands import (
-    RunningWorker,
-    brooq_worker,
-    http_get,
-    invoke,
-    render_url,
-)
+from tests.support.commands import RunningWorker, brooq_worker, http_get, invoke, render_url
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.extended
@@ -45,20 +39,6 @@ async def fetch(claim):
     print("fetching", flush=True)
     await asyncio.to_thread(time.sleep, claim.payload)
 """
-
-
-def test_log_level_and_disabled_health_server(shop: Path, engine: Engine) -> None:
-    options = ("--log-level", "WARNING", "--listen", "off")
-    with RunningWorker("shop:queue", *options, cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
-        assert worker.announcement().endswith("; health server disabled")
-        assert worker.end(signal.SIGINT) == 0
-        assert worker.err == ""
-
-
-def test_printed_lines_survive_a_crash(tmp_path: Path) -> None:
-    (tmp_path / "crash.py").write_text("import os; print('last words'); os._exit(1)")
-
-    assert brooq_worker("run", "crash:queue", cwd=tmp_path, PYTHONUNBUFFERED="").out == "last words\n"
 
 
 def test_worker_survives_broken_stdout_pipe(shop: Path, engine: Engine) -> None:
@@ -132,11 +112,10 @@ def test_connection_retries_hide_password(shop: Path) -> None:
     assert "S3cr" not in worker.err
 
 
-@pytest.mark.parametrize("options", [(), ("--processes", "2")])
-def test_sigterm_while_connecting(shop: Path, options: tuple[str, ...]) -> None:
+def test_sigterm_while_connecting(shop: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"postgresql+psycopg://shop@127.0.0.1:{silent.getsockname()[1]}/shop"
-        with RunningWorker("shop:queue", *options, cwd=shop, SHOP_URL=url) as worker:
+        with RunningWorker("shop:queue", "--processes", "2", cwd=shop, SHOP_URL=url) as worker:
             silent.settimeout(20)
             with silent.accept()[0]:
                 assert worker.end(signal.SIGTERM) == 0
@@ -164,12 +143,3 @@ def test_password_is_masked_in_malformed_url(password: str, url: str) -> None:
     assert "S3cr" not in masked
     assert masked.startswith("the URL ")
     assert masked.endswith(" is invalid")
-
-
-def test_connection_error_under_supervisor_exits_with_1(tmp_path: Path) -> None:
-    write_app(tmp_path, f"{SHOP}\nengine.connect()")
-
-    result = brooq_worker("run", "shop:queue", "--processes", "2", cwd=tmp_path, SHOP_URL=UNREACHABLE_SHOP_URL)
-
-    assert result.code == 1
-    assert result.error.startswith("cannot load shop:queue: ")

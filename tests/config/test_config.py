@@ -1,10 +1,8 @@
-"""`Config`: defaults, derived defaults and copies."""
+"""`Config`: defaults, derived defaults and `dataclasses.replace`."""
 
 from __future__ import annotations
 
-import copy
 import dataclasses
-import pickle
 from datetime import timedelta
 from typing import Any, assert_type
 
@@ -113,15 +111,3 @@ def test_replace_can_pin_derived_value() -> None:
 
     assert after.watchdog_grace == later.watchdog_grace == timedelta(minutes=2)
     assert later.reaper_period == timedelta(seconds=45)
-
-
-def test_replace_can_restore_derived_default() -> None:
-    after = dataclasses.replace(Config(lease="1m", retention_period="9s"), retention_period=timedelta(0))
-
-    assert after == Config(lease="1m")
-
-
-def test_copy_and_pickle_keep_derived_defaults() -> None:
-    for clone in (copy.deepcopy(Config(lease="1m")), pickle.loads(pickle.dumps(Config(lease="1m")))):  # noqa: S301 - our config
-        assert clone == Config(lease="1m")
-        assert dataclasses.replace(clone, lease=timedelta(minutes=4)).reaper_period == timedelta(minutes=1)

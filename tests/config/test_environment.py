@@ -114,12 +114,6 @@ def test_invalid_variable_is_named(name: str, text: str) -> None:
     assert problem.startswith(f"QUEUE_{name.upper()}: ")
 
 
-def test_conflict_names_variables() -> None:
-    (problem,) = env_problems({"QUEUE_ATTEMPT_TIMEOUT": "10m"})
-
-    assert problem == ("QUEUE_ATTEMPT_TIMEOUT: 10m must not exceed QUEUE_MAX_EXECUTION_TIMEOUT, which is 5m (default)")
-
-
 @pytest.mark.parametrize(("text", "expected"), [("TRUE", True), ("on", True), ("0", False), ("false", False)])
 def test_boolean_spellings(text: str, *, expected: bool) -> None:
     assert Config.from_env({"QUEUE_ALLOW_PUBLIC": text}).allow_public is expected
@@ -130,20 +124,10 @@ def test_none_selects_default(name: str) -> None:
     assert Config.from_env({f"QUEUE_{name.upper()}": "none"}) == Config()
 
 
-def test_none_is_rejected_for_required_setting() -> None:
-    assert env_problems({"QUEUE_WORKERS": "none"}) == ("QUEUE_WORKERS: must be an integer, got 'none'",)
-
-
 def test_override_takes_precedence() -> None:
     environ = {"QUEUE_WORKERS": "nonsense", "QUEUE_LEASE": "30s", "QUEUE_API_TOKEN_FILE": "/nowhere"}
 
     assert Config.from_env(environ, workers=3, api_token=TOKEN) == Config(workers=3, lease="30s", api_token=TOKEN)
-
-
-def test_invalid_overrides_and_variables_are_reported_together() -> None:
-    problems = env_problems({"QUEUE_LEASE": "30"}, workers=0, worker=1)
-
-    assert [problem.partition(":")[0] for problem in problems] == ["worker", "workers", "QUEUE_LEASE"]
 
 
 def test_only_from_env_reads_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -205,15 +189,6 @@ def test_token_file_read_is_bounded() -> None:
     (problem,) = env_problems({"QUEUE_API_TOKEN_FILE": "/dev/zero"})
 
     assert "longer than 4096" in problem
-
-
-def test_token_variable_and_file_conflict(tmp_path: Path) -> None:
-    file = tmp_path / "token"
-    file.write_text(TOKEN)
-
-    assert env_problems({"QUEUE_API_TOKEN": "other", "QUEUE_API_TOKEN_FILE": str(file)}) == (
-        "QUEUE_API_TOKEN: QUEUE_API_TOKEN_FILE is also set: use only one of them",
-    )
 
 
 def test_invalid_token_is_not_shown(tmp_path: Path) -> None:

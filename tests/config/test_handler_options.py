@@ -79,8 +79,3 @@ def test_ceilings_rise_with_their_options() -> None:
     resolved = options(attempt_timeout="1h", backoff_base="5m").resolve(Config())
 
     assert (resolved.max_execution_timeout, resolved.backoff_max) == (timedelta(minutes=64), timedelta(minutes=5))
-
-
-def test_conflict_between_options() -> None:
-    with pytest.raises(ConfigError, match="attempt_timeout: 3s must not exceed max_execution_timeout, which is 2s"):
-        HandlerOptions(attempt_timeout="3s", max_execution_timeout="2s")

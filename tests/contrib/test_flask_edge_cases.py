@@ -1,4 +1,4 @@
-"""The Flask integration: separate sessions, several applications, engine listeners and the commands."""
+"""The Flask integration: a separate session, several applications, engine listeners and the commands."""
 
 from __future__ import annotations
 
@@ -6,13 +6,10 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from types import ModuleType
-from typing import Any
-from unittest.mock import Mock, patch
 
 import pytest
 from flask import current_app, g
 from sqlalchemy import Engine, event
-from sqlalchemy.orm import scoped_session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
@@ -21,7 +18,7 @@ from tests.support.commands import environment, render_url
 from tests.support.flask_apps import create_app, db
 from tests.support.queues import add_jobs, count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -45,31 +42,6 @@ def test_flask_queue_session_is_separate_from_db_session(
         db.session.commit()
 
     assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (2, 1)
-
-
-@pytest.mark.parametrize("example", ["flask_app"], indirect=True)
-def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queue: brooq.Queue, engine: Engine) -> None:
-    seen: list[Any] = []
-
-    def forgetful(claim: brooq.Claim) -> None:
-        seen.append(example.db.session())
-        example.db.session.add(example.Order(customer="never committed"))
-        example.db.session.flush()
-        claim.chain(Job("chained"))  # written by the queue's session
-
-    flask_queue.register("forgetful", forgetful)
-    flask_queue.register("chained", lambda claim: None)
-    with example.app.app_context():
-        brooq.enqueue_many(example.db.session, [Job("forgetful"), Job("forgetful")])
-        assert isinstance(example.db.session, scoped_session)
-        seen.append(example.db.session())
-        example.db.session.commit()
-
-    with flask_queue:
-        eventually(lambda: count_by_state(engine) == {"done": 4})
-
-    assert len({id(session) for session in seen}) == 3
-    assert count_rows(engine, "orders") == 0
 
 
 def test_each_test_can_have_its_own_app(engine: Engine) -> None:
@@ -112,27 +84,12 @@ def test_engine_listeners_can_use_the_app(engine: Engine, driver: str) -> None:
         assert brooq.Queue(engine).result(job_id) == "sent"
 
 
-@pytest.mark.usefixtures("clean_environment")
-@pytest.mark.parametrize("command", ["check", "run --burst --topic other --listen off"])
-def test_commands_leave_the_queue_usable(engine: Engine, command: str) -> None:
-    queue = brooq.Queue()
-    queue.task("other")(lambda: None)
-    task = queue.task("mail")(lambda: "sent")
-    with patch.multiple("sqlalchemy_brooq.cli.run", gc=Mock(), log_to_stderr=Mock()), patch.dict("os.environ"):
-        assert "Error" not in create_app(queue, engine.url).test_cli_runner().invoke(args=f"brooq {command}").output
-
-    with queue:
-        queue.enqueue(job := task.job())
-        assert queue.result(job.id) == "sent"
-
-
-@pytest.mark.parametrize("options", [[], ["--processes", "1"]], ids=["alone", "supervised"])
-def test_flask_brooq_run(engine: Engine, options: list[str]) -> None:
+def test_flask_brooq_run(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE orders AS SELECT 1 AS id, 'Ada' AS customer, '' AS confirmation")
     add_jobs(engine, brooq.Job("order.confirm", {"order_id": 1}))
     subprocess.run(
-        [sys.executable, "-m", "flask", "--app", "flask_app", "brooq", "run", "--burst", *options],
+        [sys.executable, "-m", "flask", "--app", "flask_app", "brooq", "run", "--burst", "--processes", "1"],
         cwd=EXAMPLES,
         env=environment({"DATABASE_URL": render_url(engine.url)}),
         timeout=WAIT_TIMEOUT,

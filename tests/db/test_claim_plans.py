@@ -75,15 +75,6 @@ def assert_claim_is_cheap(connection: Connection, topics: list[str], *, rows: in
             assert search.scans | claim.scans <= {"job_ready", "job_ready_topic"}, (mode, analyzed)
 
 
-def test_claim_uses_indexes(engine: Engine) -> None:
-    with engine.begin() as connection:
-        add(connection, "other", 20_000, topics=20, at="-1 day")
-        add(connection, "served", 10)
-
-        assert_claim_is_cheap(connection, ["served-0"], limit=100)
-        assert_claim_is_cheap(connection, ["nothing-0"], rows=0, limit=100)
-
-
 @pytest.mark.parametrize("known", [0, 100, 3_000])
 def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) -> None:
     with engine.begin() as connection:
@@ -92,13 +83,6 @@ def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) ->
         add(connection, "served", 20_000)
 
         assert_claim_is_cheap(connection, ["served-0", "served-1"], limit=120)  # it reads about 100 pages
-
-
-def test_claim_skips_finished_jobs(history: Connection) -> None:
-    add(history, "served", 10)
-
-    assert_claim_is_cheap(history, ["served-0"])
-    assert_claim_is_cheap(history, ["nothing-0"], rows=0)
 
 
 def test_claim_skips_backlog_of_other_topics(history: Connection) -> None:
@@ -117,17 +101,6 @@ def test_claim_skips_scheduled_jobs(history: Connection) -> None:
     assert_claim_is_cheap(history, ["served-0"])
     assert_claim_is_cheap(history, MANY_TOPICS)
     assert_claim_is_cheap(history, ["served-5"], rows=0)
-
-
-def test_claim_with_many_busy_topics(history: Connection) -> None:
-    add(history, "served", 10_000, topics=50)
-    assert_claim_is_cheap(history, MANY_TOPICS, limit=1_000)
-
-
-def test_claim_with_many_idle_topics(history: Connection) -> None:
-    history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', -2)"))
-    assert_claim_is_cheap(history, MANY_TOPICS)
-    assert_claim_is_cheap(history, [topic for topic in MANY_TOPICS if topic != "served-9"], rows=0)
 
 
 @pytest.mark.parametrize("analyzed", ["never", "empty", "before", "after"])

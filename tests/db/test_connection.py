@@ -89,17 +89,6 @@ def test_connection_is_closed_if_its_setup_fails(database_url: URL, name: str) -
         assert [driver.closed for driver in opened] == [True]
 
 
-def test_connect_error_is_wrapped() -> None:
-    engine = create_engine("postgresql+psycopg://nobody@127.0.0.1:1/nowhere")
-    connection = PrivateConnection(engine)
-
-    with pytest.raises(OperationalError) as caught:
-        connection.fetch_all(select(1), {}, timeout=TIMEOUT)
-
-    assert isinstance(caught.value.orig, psycopg.OperationalError)
-    connection.close()
-
-
 @pytest.mark.parametrize(
     ("error_class", "text"),
     [

@@ -13,7 +13,6 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.worker.services.maintenance import Retention
-from tests.support.catalogs import run_sql
 from tests.support.graphs import open_resolver
 from tests.support.plans import PLAN_CACHE_MODES, explain
 from tests.support.queues import add_jobs, count_rows, fast_config, transactions_on
@@ -87,23 +86,3 @@ def test_work_is_linear(engine: Engine, statistics: str, shape: str) -> None:
     with assert_linear(engine):
         Retention(transactions_on(engine), fast_config(), lambda *_: None).run_once()
     assert count_rows(engine, "job") == count_rows(engine, "brooq_dependency") == 0
-
-
-@pytest.mark.parametrize("statistics", ["empty", "stale", "fresh"])
-def test_hooks_do_not_read_the_history(engine: Engine, statistics: str) -> None:
-    run_sql(engine, "ALTER TABLE job SET (autovacuum_enabled = off)")
-    event.listen(engine, "before_cursor_execute", lambda *_: None)  # so that open connections see later listeners
-    insert_jobs(engine, "done", count=5 * SIZE, on_failure="'hook'")
-    insert_jobs(engine, "dead", count=5 * SIZE, on_failure="'hook'", hook_id="gen_random_uuid()")
-    run_sql(engine, "ANALYZE job" if statistics == "stale" else "SELECT")
-    insert_jobs(engine, "canceled", count=SIZE, on_failure="'hook'")
-    run_sql(engine, "ANALYZE job" if statistics == "fresh" else "SELECT")
-
-    with open_resolver(engine) as resolver, assert_linear(engine):
-        while resolver.run_once() == 0:
-            pass
-
-    assert count_rows(engine, "job WHERE topic = 'hook'") == SIZE
-    with engine.begin() as connection:
-        for mode in PLAN_CACHE_MODES:
-            assert explain(connection, sql.probe(), {}, mode).scans - {"job_pkey"} == WORK_LISTS

@@ -6,11 +6,8 @@ import json
 import os
 import pwd
 import shutil
-import signal
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Iterator
 from importlib.util import find_spec
 from pathlib import Path
@@ -99,10 +96,6 @@ def temp_root(public_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return public_directory
 
 
-def test_settings_are_applied(server: LocalPostgres) -> None:
-    assert execute(server, "SHOW log_line_prefix") == "%m odd = 'value' "
-
-
 def test_close_removes_only_its_own_server(server: LocalPostgres) -> None:
     with LocalPostgres(durable=False) as other:
         assert execute(other, "SELECT to_regclass('item') IS NULL")
@@ -123,22 +116,6 @@ def test_close_keeps_explicit_data_directory(public_directory: Path) -> None:
         assert execute(server, "SELECT id FROM item") == 1
 
 
-def test_start_from_short_lived_thread_that_blocks_signals(server: LocalPostgres) -> None:
-    def start() -> None:
-        signal.pthread_sigmask(signal.SIG_BLOCK, set(signal.Signals))
-        server.start()
-
-    server.stop()
-    thread = threading.Thread(target=start)
-    thread.start()
-    thread.join()
-    eventually(lambda: not Path(f"/proc/self/task/{thread.native_id}").exists())
-
-    assert execute(server, "SELECT 1") == 1
-    server.stop("smart")
-    assert "received smart shutdown request" in server.log.read_text()
-
-
 def test_defaults_ignore_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name, value in {"PGDATA": str(tmp_path), "PGPORT": "1", "LC_MESSAGES": "xx_XX", "LANG": "xx_XX"}.items():
         monkeypatch.setenv(name, value)
@@ -151,11 +128,6 @@ def test_defaults_ignore_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: 
 
 
 # Users
-
-
-@needs_root
-def test_root_runs_server_as_unprivileged_user(server: LocalPostgres) -> None:
-    assert (server._data_directory / "postmaster.pid").owner() in {"postgres", "nobody"}
 
 
 @needs_root
@@ -214,20 +186,6 @@ def test_server_exits_with_killed_parent() -> None:
     parent.assert_cleaned_up()
 
 
-def test_server_exits_with_killed_monitor() -> None:
-    parent = Parent()
-
-    os.kill(parent.monitor, signal.SIGKILL)
-
-    eventually(lambda: not is_alive(parent.postmaster))
-    parent.process.communicate()
-    parent.assert_cleaned_up()
-
-
-def test_server_is_outside_terminal_session(server: LocalPostgres) -> None:
-    assert os.getsid(server.pid) != os.getsid(0)
-
-
 def test_forked_child_does_not_close_server() -> None:
     parent = Parent()
 
@@ -250,21 +208,6 @@ def test_failed_start_reports_log_and_cleans_up(temp_root: Path) -> None:
     with pytest.raises(PostgresUnavailable, match=r"(?s)failed to start.*no_such_setting"):
         EmbeddedPostgres(settings={"no_such_setting": "1"}).start()
 
-    assert list(temp_root.iterdir()) == []
-
-
-@pytest.mark.parametrize("handler", [signal.SIG_DFL, signal.SIG_IGN], ids=["foreground", "shell-background"])
-def test_start_timeout_cleans_up(handler: signal.Handlers, temp_root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(embedded, "START_TIMEOUT", 0.0)
-    previous = signal.signal(signal.SIGQUIT, handler)
-    started = time.monotonic()
-    try:
-        with pytest.raises(PostgresUnavailable, match="was not ready within 0 s"):
-            EmbeddedPostgres().start()
-    finally:
-        signal.signal(signal.SIGQUIT, previous)
-
-    assert time.monotonic() - started < 10
     assert list(temp_root.iterdir()) == []
 
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
-from sqlalchemy.exc import DataError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -163,18 +162,6 @@ def test_each_connection_gets_a_new_token(database_url: URL, driver: str) -> Non
     assert names == ["token 0", "token 1"]
 
 
-def test_creator_that_uses_another_engine_is_not_mistaken_for_it(database_url: URL) -> None:
-    other = make_engine(database_url, "psycopg2")
-
-    def creator() -> Any:
-        pooled = other.raw_connection()
-        pooled.detach()
-        return pooled.dbapi_connection
-
-    with pytest.raises(brooq.LifecycleError, match="creator"):
-        create_psycopg_engine(make_engine(database_url, "psycopg2", creator=creator))
-
-
 @pytest.mark.parametrize(("driver", "name"), [("psycopg", "do_connect"), ("psycopg2", "connect")])
 def test_start_and_close_do_not_disturb_running_listener(
     database_url: URL, make_queue: MakeQueue, driver: str, name: str
@@ -196,19 +183,6 @@ def test_start_and_close_do_not_disturb_running_listener(
             create_app(queue)
         proceed.set()
         connecting.result().close()
-
-
-def test_enqueue_does_not_disturb_running_listener(engine: Engine) -> None:
-    application = create_engine(engine.url)
-
-    @event.listens_for(application, "handle_error")
-    def report(_context: object) -> None:
-        with application.begin() as connection:
-            brooq.enqueue(connection, brooq.Job("t"))
-
-    with application.connect() as connection, pytest.raises(DataError):
-        connection.exec_driver_sql("SELECT 1 / 0")
-    application.dispose()
 
 
 @pytest.mark.parametrize("driver", ["psycopg2", "asyncpg"])

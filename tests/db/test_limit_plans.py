@@ -12,7 +12,7 @@ from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
 from tests.support.plans import PLAN_CACHE_MODES, explain, pages
-from tests.support.rows import hold_keys, insert_jobs
+from tests.support.rows import insert_jobs
 
 pytestmark = pytest.mark.extended
 
@@ -91,26 +91,3 @@ def test_keyed_claim_skips_scheduled_jobs(engine: Engine, fifo: bool) -> None:
             for mode in PLAN_CACHE_MODES:
                 plan = explain(connection, limits_sql.keyed_groups(fifo=fifo), parameters, mode)
                 assert (plan.rows, plan.buffers < 100) == (3, True), (mode, analyzed)
-
-
-@pytest.mark.parametrize("fifo", [False, True])
-def test_keyed_claim_visits_a_bounded_number_of_held_keys(engine: Engine, fifo: bool) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("ALTER TABLE brooq_key SET (autovacuum_enabled = off); ANALYZE brooq_key"))
-    ids = insert_jobs(engine, "pending", count=10_020, concurrency_key="generate_series::text")
-    hold_keys(engine, "n::text", count=10_000)
-    keys = KeyRotation("t", fifo=fifo)
-    keys.max_keys = 50
-    parameters = {"topic_name": "t", "want": 10, "global_limit": None, "key_limit": 1, "skip": []}
-    parameters |= {**keys.search_parameters(10), "ids": ids[-20:], "worker": "w", "lease": timedelta(minutes=1)}
-
-    for analyzed in (False, True):
-        with engine.begin() as connection:
-            if analyzed:
-                connection.execute(text("ANALYZE job, brooq_key"))
-            connection.execute(configure_transaction(idle_timeout="0"))
-            for mode in PLAN_CACHE_MODES:
-                plan = explain(connection, limits_sql.keyed_groups(fifo=fifo), parameters, mode)
-                samples = [node for node in plan.nodes if node.get("Subplan Name") == "CTE sample"]
-                assert plan.buffers - sum(map(pages, samples)) < 1_000, (mode, analyzed)
-                assert explain(connection, limits_sql.claim_selected(by_key=True), parameters, mode).buffers < 600

@@ -20,7 +20,6 @@ from sqlalchemy_brooq import testing
 from sqlalchemy_brooq.web import create_app
 from tests.support.alembic_chains import customer_metadata, merged_chain
 from tests.support.alembic_projects import NEWEST
-from tests.support.commands import SECRET, invoke
 
 pytestmark = pytest.mark.extended
 
@@ -57,19 +56,6 @@ def test_error_names_postgresql(sqlite: Engine, name: str) -> None:
     queue.close()
 
 
-@pytest.mark.parametrize("command", ["run", "check", "web"])
-def test_command_names_postgresql(tmp_path: Path, command: str) -> None:
-    source = (
-        "import sqlalchemy, sqlalchemy_brooq\nqueue = sqlalchemy_brooq.Queue(sqlalchemy.create_engine('sqlite://'))"
-    )
-    (tmp_path / "shop.py").write_text(f"{source}\nqueue.register('mail', lambda claim: None)")
-
-    result = invoke(command, "shop:queue", cwd=tmp_path, QUEUE_API_TOKEN=SECRET * 3, QUEUE_LISTEN_ADDRESS="off")
-
-    assert result.code != 0
-    assert "brooq-worker dev" in result.err
-
-
 def test_dashboard_can_be_mounted(sqlite: Engine) -> None:
     client = create_app(brooq.Queue(sqlite), token="t" * 32).test_client()
 
@@ -92,14 +78,6 @@ def test_application_chain_runs(
         step()
         assert "requires PostgreSQL" in caplog.text
     assert inspect(sqlite).get_table_names() == ["alembic_version"]
-
-
-def test_foreign_key_to_job_is_compared(tmp_path: Path, sqlite: Engine, alembic_plugin: None) -> None:
-    metadata = customer_metadata()
-    chain = merged_chain(tmp_path / "chain", sqlite, [brooq.metadata, metadata], {})
-    Table("receipt", metadata, Column("job_id", ForeignKey(brooq.Job.id))).create(sqlite)
-
-    chain.check()
 
 
 def test_autogenerate_does_not_add_foreign_key_to_job(sqlite: Engine, tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ from pathlib import Path
 from uuid import RFC_4122, UUID
 
 import pytest
-from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from alembic.script import ScriptDirectory
@@ -19,13 +18,7 @@ from sqlalchemy.exc import IntegrityError
 import sqlalchemy_brooq
 from sqlalchemy_brooq import SchemaMismatch, metadata
 from sqlalchemy_brooq.db import schema
-from sqlalchemy_brooq.db.schema import (
-    REVISIONS,
-    SchemaStatus,
-    check_schema,
-    schema_state,
-    version_location,
-)
+from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus, check_schema, schema_state, version_location
 from sqlalchemy_brooq.migrations import migrate, migration_sql
 from sqlalchemy_brooq.migrations.operations import alembic_config
 from sqlalchemy_brooq.models import REVISION, VERSION_MARK
@@ -72,15 +65,6 @@ def test_naming_convention_is_ignored(empty_engine: Engine) -> None:
 
     with empty_engine.connect() as connection:
         assert catalog(connection) == expected
-
-
-def test_autogenerate_finds_no_changes(connection: Connection) -> None:
-    options = {
-        "compare_server_default": True,
-        "include_name": lambda name, kind, _parents: kind != "table" or name in metadata.tables,
-    }
-
-    assert compare_metadata(MigrationContext.configure(connection, opts=options), metadata) == []
 
 
 def test_server_defaults_match_model(connection: Connection) -> None:

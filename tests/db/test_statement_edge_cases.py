@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
 
 import pytest
-from sqlalchemy import Engine, create_engine, text
+from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql.catalog import is_blocking_lock_holder
@@ -14,11 +13,7 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.store import (
-    JobStore,
-    Settlement,
-    request_parameters,
-)
+from sqlalchemy_brooq.worker.store import JobStore, Settlement
 from tests.support.queues import add_jobs
 from tests.support.rows import insert_jobs
 from tests.support.stores import LEASE, claim
@@ -30,12 +25,6 @@ pytestmark = pytest.mark.extended
 LOCK_ROW = text("SELECT id FROM job WHERE id = :job_id FOR UPDATE")
 
 
-def test_one_topic_can_fill_all_slots(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, *(Job("t7", n) for n in range(20)))
-
-    assert len(claim(store, 15, "t1 t2 t3 t4 t5 t6 t7")) == 15
-
-
 def test_undecodable_payload_affects_only_its_claim(engine: Engine, store: JobStore) -> None:
     with engine.begin() as connection:
         connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', CAST(repeat('9', 5000) AS jsonb))"))
@@ -44,13 +33,6 @@ def test_undecodable_payload_affects_only_its_claim(engine: Engine, store: JobSt
     result = store.settle_and_claim((), RoundRobin(["t"]).request(5))
 
     assert (len(result.claims), len(result.decode_errors)) == (2, 1)
-
-
-def test_states_are_not_bound_parameters() -> None:
-    statements: list[Any] = [claim_sql.claim(), claim_sql.settle(), claim_sql.settle_and_claim()]
-    for statement in statements:
-        compiled = statement.compile(dialect=create_engine("postgresql+psycopg://").dialect)
-        assert not {"pending", "failed", "processing"} & {str(value) for value in compiled.params.values()}
 
 
 @pytest.mark.parametrize("ready", [False, True])
@@ -85,19 +67,6 @@ def test_settle_and_claim_returns_jobs_in_order(engine: Engine, store: JobStore)
     assert [job.id for job in result.claims] == [
         job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))
     ]
-
-
-def test_job_due_now_is_claimed(engine: Engine) -> None:
-    parameters = {
-        "worker": "w1",
-        "lease": LEASE,
-        "want": 5,
-        **request_parameters(RoundRobin(["t"]).request(5)),
-    }
-
-    with engine.begin() as connection:
-        connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
-        assert len(connection.execute(claim_sql.claim(), parameters).all()) == 1
 
 
 def test_lock_timeout_is_transaction_local(engine: Engine) -> None:

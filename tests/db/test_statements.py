@@ -21,14 +21,7 @@ from sqlalchemy_brooq.models import JOB, Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.store import (
-    START,
-    ClaimStatus,
-    JobStore,
-    ReapedJob,
-    Settlement,
-    claim_parameters,
-)
+from sqlalchemy_brooq.worker.store import START, ClaimStatus, JobStore, ReapedJob, Settlement, claim_parameters
 from tests.support.queues import add_jobs
 from tests.support.stores import LEASE, claim
 from tests.support.waiting import job_row

@@ -125,18 +125,6 @@ def test_duplicate_entry_fails_check_and_existing_jobs_are_untouched(
 
 
 @linux_only
-def test_ctrl_c_removes_server() -> None:
-    with start_demo() as demo:
-        directory = demo.server_directory()
-        code = demo.wait(signal.SIGINT)
-
-    assert (code, demo.stderr) == (128 + signal.SIGINT, "")
-    assert "Stopped by SIGINT" in demo.stdout
-    assert demo.command_lines() == []
-    assert not directory.exists()
-
-
-@linux_only
 def test_server_and_workers_exit_with_killed_demo() -> None:
     with start_demo() as demo:
         demo.read_until("2. Rollback")

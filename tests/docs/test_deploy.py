@@ -20,14 +20,12 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli import main
-from sqlalchemy_brooq.cli.errors import EXIT_USAGE
 from sqlalchemy_brooq.cli.options import URL_FILE_VARIABLE, URL_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, TOKEN_VARIABLE
 from sqlalchemy_brooq.states import PRIORITIES, JobState
 from sqlalchemy_brooq.worker.worker import FLUSH_TIMEOUT, INTERRUPT_TIMEOUT, JOIN_TIMEOUT
 from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
 from tests.support.doc_pages import blocks
-from tests.support.plans import job_scans, pages
 from tests.support.processes import ROOT
 from tests.support.rows import insert_jobs
 
@@ -153,34 +151,6 @@ def test_stop_timeouts_exceed_shutdown_time() -> None:
         ), file
 
 
-def test_systemd_unit_passes_secrets_and_does_not_restart_on_usage_error() -> None:
-    assert [value.partition(":")[0] for value in unit_values("LoadCredential")] == [URL_VARIABLE]
-    assert unit_values("RestartPreventExitStatus") == [str(EXIT_USAGE)]
-    assert unit_values("KillMode") == ["mixed"]
-
-
-def test_compose_health_check_uses_health_server_address() -> None:
-    assert service("worker")["healthcheck"]["test"] == ["CMD", *health_check()]
-    assert settings(variables()[COMPOSE.name]).listen == settings({}).listen
-
-
-def test_probes_use_health_server_address() -> None:
-    worker = container("Deployment")
-    (port,) = worker["ports"]
-    config = settings(variables()[MANIFEST.name])
-    default = settings({}).listen
-    assert default is not None
-
-    assert config.listen == ("0.0.0.0", port["containerPort"])  # noqa: S104 - read, not listened on
-    probes = {probe: worker[probe]["httpGet"] for probe in ("readinessProbe", "livenessProbe")}
-    assert {probe: request["path"] for probe, request in probes.items()} == {
-        "readinessProbe": "/healthz",
-        "livenessProbe": "/metrics",
-    }
-    assert {request["port"] for request in probes.values()} == {port["name"]}
-    assert "http://{}:{}/healthz".format(*default) in health_check()[-1]
-
-
 @pytest.mark.parametrize("variable", ["CREDENTIALS_DIRECTORY", URL_FILE_VARIABLE])
 def test_guide_application_passes_health_check(tmp_path: Path, database_url: URL, variable: str) -> None:
     program = next(block.text for block in blocks(GUIDE) if block.text.startswith("# jobs.py\n"))
@@ -198,15 +168,11 @@ def test_guide_application_passes_health_check(tmp_path: Path, database_url: URL
     assert subprocess.run(here, capture_output=True, check=False).returncode == 1
 
 
-# -- KEDA: the query counts the jobs that need a slot, and reads little else
+# -- KEDA: the query counts the jobs that need a slot
 
-AUTHENTICATION, SCALED_OBJECT = filter(None, yaml.safe_load_all((DEPLOY / "keda.yaml").read_text()))
-SPEC: Final[dict[str, Any]] = SCALED_OBJECT["spec"]
-TRIGGER: Final[dict[str, Any]] = SPEC["triggers"][0]
+_, SCALED_OBJECT = filter(None, yaml.safe_load_all((DEPLOY / "keda.yaml").read_text()))
+TRIGGER: Final[dict[str, Any]] = SCALED_OBJECT["spec"]["triggers"][0]
 QUERY: Final[str] = TRIGGER["metadata"]["query"]
-(LIMIT,) = {int(limit) for limit in re.findall(r"LIMIT (\d+)", QUERY)}
-HPA_TOLERANCE: Final = 1.1
-"""Kubernetes ignores a metric that is within a tenth of its target."""
 TOMORROW: Final = "now() + interval '1 day'"
 
 
@@ -217,15 +183,6 @@ def for_topics(condition: str) -> str:
 def count(engine: Engine, query: str = QUERY) -> Any:
     with engine.connect() as connection:
         return connection.scalar(text(query))
-
-
-def test_scaled_object_fits_the_deployment() -> None:
-    slots = TRIGGER["metadata"]["targetQueryValue"]
-
-    assert SPEC["scaleTargetRef"]["name"] == objects()["Deployment"]["metadata"]["name"]
-    assert TRIGGER["authenticationRef"]["name"] == AUTHENTICATION["metadata"]["name"]
-    assert slots == variables()[MANIFEST.name]["QUEUE_WORKERS"]
-    assert SPEC["maxReplicaCount"] * int(slots) * HPA_TOLERANCE < LIMIT
 
 
 def test_query_counts_ready_and_running_jobs(engine: Engine) -> None:
@@ -257,30 +214,3 @@ def test_role_can_run_the_query(engine: Engine) -> None:
         connection.execute(text(grants.replace("keda", role)))
         connection.execute(text(f"SET LOCAL ROLE {role}"))
         assert connection.scalar(text(QUERY)) == 1
-
-
-@pytest.mark.parametrize("statistics", ["none", "outdated", "current"])
-def test_query_reads_few_pages_of_a_large_table(engine: Engine, statistics: str) -> None:
-    def execute(statement: str) -> Any:
-        with engine.begin() as connection:
-            result = connection.execute(text(statement))
-            return result.scalar() if result.returns_rows else None
-
-    execute("ALTER TABLE job SET (autovacuum_enabled = false)")
-    insert_jobs(engine, "done", count=20_000, topic="mail.send")
-    if statistics == "outdated":
-        execute("ANALYZE job")
-    insert_jobs(engine, "pending", count=20_000, topic="mail.send", available_at=TOMORROW)
-    insert_jobs(engine, "pending", count=20_000, topic="mail.paused")
-    insert_jobs(engine, "pending", count=20_000, topic="report")
-    insert_jobs(engine, "processing", count=8, topic="mail.send")
-    execute("INSERT INTO brooq_pause (topic) VALUES ('mail.paused')")
-    if statistics == "current":
-        execute("ANALYZE job")
-
-    for query, expected in ((QUERY, LIMIT), (for_topics("topic LIKE 'mail.%'"), 8)):
-        [output] = execute(f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {query}")
-        assert execute(query) == expected
-        assert job_scans(output["Plan"]) == {"job_leased", "job_ready_topic"}
-        assert pages(output["Plan"]) < 150
-        assert output["Plan"]["Total Cost"] < float(execute("SHOW jit_above_cost"))

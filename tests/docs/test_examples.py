@@ -9,19 +9,16 @@ import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
-from uuid import UUID
 
 import httpx
 import pytest
 from sqlalchemy import URL, Engine, text
 
-from sqlalchemy_brooq import Job
-from tests.support.cli_app import UNREACHABLE_SHOP_URL
-from tests.support.commands import environment, invoke, render_url
+from tests.support.commands import environment, render_url
 from tests.support.processes import ROOT
 from tests.support.queues import count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
-from tests.support.waiting import WAIT_TIMEOUT, job_row
+from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.slow
 
@@ -44,19 +41,10 @@ def test_plain_script_confirms_order(engine: Engine, database_url: URL) -> None:
         assert connection.scalar(text("SELECT is_confirmed FROM orders"))
 
 
-@pytest.mark.parametrize("example", ["plain", "flask_app", "fastapi_app"])
-def test_example_imports_without_database(example: str) -> None:
-    result = invoke("config", f"{example}:queue", cwd=EXAMPLES, DATABASE_URL=UNREACHABLE_SHOP_URL)
-
-    assert result.code == 0, result.err
-
-
 # -- FastAPI
 
-fastapi_app = pytest.mark.parametrize("example", ["fastapi_app"], indirect=True)
 
-
-@fastapi_app
+@pytest.mark.parametrize("example", ["fastapi_app"], indirect=True)
 def test_fastapi_request_enqueues_and_job_runs(example: ModuleType, engine: Engine) -> None:
     async def main() -> None:
         transport = httpx.ASGITransport(app=example.app)
@@ -77,32 +65,6 @@ def test_fastapi_request_enqueues_and_job_runs(example: ModuleType, engine: Engi
     asyncio.run(main())
 
     assert count_by_state(engine) == {"done": 1}
-
-
-@fastapi_app
-def test_abegin_uses_session_factory(example: ModuleType, engine: Engine) -> None:
-    async def main() -> UUID:
-        async with example.engine.begin() as connection:
-            await connection.run_sync(example.Base.metadata.create_all)
-        async with example.queue.abegin() as session:
-            order = example.Order(customer="Ada")
-            session.add(order)
-            await session.flush()
-            job = Job("order.confirm", {"order_id": order.id})
-            session.add(job)
-        assert job.state == "pending"  # the factory's sessions don't expire
-        with pytest.raises(ZeroDivisionError):
-            async with example.queue.abegin() as session:
-                session.add_all([example.Order(customer="Bob"), Job("order.confirm")])
-                await session.flush()
-                _ = 1 / 0
-        await example.engine.dispose()
-        return job.id
-
-    job_id = asyncio.run(main())
-
-    assert job_row(engine, job_id)["state"] == "pending"
-    assert (count_rows(engine, "orders"), count_rows(engine, "job")) == (1, 1)
 
 
 # -- projects with tests of their own

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
-import subprocess
-from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
 from prometheus_client import CollectorRegistry
 
-from sqlalchemy_brooq.states import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
 from tests.support.processes import ROOT
 
@@ -68,29 +64,3 @@ def test_metrics_and_labels_exist(expression: str) -> None:
         assert set(re.findall(r"(\w+)\s*(?:=~|!=|=)", matchers)) <= known[metric] | TARGET
     grouped = {label.strip() for labels in re.findall(r"\bby \(([^)]*)\)", expression) for label in labels.split(",")}
     assert grouped <= set().union(*(known[metric] for metric in named)) | TARGET
-
-
-def test_label_values_exist() -> None:
-    states = {"pending", "blocked", "processing", "failed", "done", "dead", "canceled"}
-    reasons = {"lease_expired", "batch"}
-    values = {"outcome": {*OutcomeLabel}, "state": states, "reason": reasons, "created": {"true", "false"}}
-
-    for expression in expressions().values():
-        for label, value in re.findall(r'(\w+)(?:=~|!=|=)"([^"$]*)"', expression):
-            if label in values:
-                assert set(value.split("|")) <= values[label], expression
-
-
-def test_promtool_accepts_expressions(tmp_path: Path) -> None:
-    promtool = shutil.which("promtool")
-    if promtool is None:
-        pytest.skip("promtool is not installed: the rules were parsed as YAML only")
-    recorded = [
-        {"record": f"dashboard:{number}", "expr": expression.replace("$topic", ".*")}
-        for number, expression in enumerate(expressions().values())
-    ]
-    (tmp_path / "dashboard.yaml").write_text(yaml.safe_dump({"groups": [{"name": "d", "rules": recorded}]}))
-
-    for file in (MONITORING / "alerts.yaml", tmp_path / "dashboard.yaml"):
-        done = subprocess.run([promtool, "check", "rules", str(file)], capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stderr

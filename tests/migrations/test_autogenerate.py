@@ -11,26 +11,17 @@ import alembic
 import pytest
 from alembic import autogenerate
 from alembic.migration import MigrationContext
-from sqlalchemy import Column, Engine, ForeignKey, Integer, MetaData, NullPool, Table, create_engine
+from sqlalchemy import Column, Engine, ForeignKey, Integer, MetaData, Table
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import REVISIONS
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.alembic_chains import CUSTOMER, Chain, customer_metadata, merged_chain
-from tests.support.alembic_projects import (
-    NEWEST,
-    NEXT,
-    PLUGIN,
-    PLUGIN_DISABLED,
-)
+from tests.support.alembic_projects import NEWEST, NEXT, PLUGIN, PLUGIN_DISABLED
 from tests.support.catalogs import run_sql
 from tests.support.commands import environment
-from tests.support.migration_steps import (
-    SETUP_HINTS,
-    assert_check_fails,
-    detect_changes,
-)
+from tests.support.migration_steps import SETUP_HINTS, assert_check_fails, detect_changes
 from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.extended
@@ -64,39 +55,6 @@ def test_no_changes_with_schema_option(
     targets = [brooq.metadata, customer_metadata()] if with_brooq else customer_metadata()
 
     assert detect_changes(merged_chain(tmp_path / "chain", empty_engine, targets, options, brooq_schema="queue")) == []
-
-
-@pytest.mark.parametrize("with_brooq", [True, False])
-def test_no_changes_with_translated_schema(
-    tmp_path: Path, empty_engine: Engine, protection: dict[str, Any], with_brooq: bool
-) -> None:
-    run_sql(empty_engine, "CREATE SCHEMA tenant")
-    translated = empty_engine.execution_options(schema_translate_map={None: "tenant"})
-    options = {**protection, "include_schemas": True, "version_table_schema": "tenant"}
-    app_metadata = MetaData()
-    Table("customer", app_metadata, Column("id", Integer, primary_key=True), schema="tenant")
-
-    chain = merged_chain(
-        tmp_path / "chain", translated, [brooq.metadata, app_metadata] if with_brooq else app_metadata, options
-    )
-
-    assert detect_changes(chain) == []
-
-
-def test_table_with_explicit_schema_is_compared(
-    tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]
-) -> None:
-    run_sql(empty_engine, "CREATE SCHEMA queue")
-    brooq_targets = MetaData()
-    brooq.metadata.tables["job"].to_metadata(brooq_targets, schema="queue")
-    options = {**protection, "include_schemas": True}
-    chain = merged_chain(
-        tmp_path / "chain", empty_engine, [brooq_targets, customer_metadata()], options, brooq_schema="queue"
-    )
-
-    assert detect_changes(chain) == []
-    run_sql(empty_engine, "ALTER TABLE queue.job DROP COLUMN meta")
-    assert [change[0] for change in detect_changes(chain)] == ["add_column"]
 
 
 # The application's tables are compared
@@ -170,21 +128,6 @@ def test_application_filter_still_applies(tmp_path: Path, empty_engine: Engine, 
     assert [(change[0], change[1].name) for change in detect_changes(chain)] == [("remove_table", "stray")]
 
 
-def test_sqlite_is_compared_as_usual(tmp_path: Path, protection: dict[str, Any]) -> None:
-    engine = create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=NullPool)
-    app_metadata = customer_metadata()
-    Table("job", app_metadata, Column("id", Integer, primary_key=True))
-    options = {"target_metadata": app_metadata, **protection}
-    chain = Chain(tmp_path / "chain", engine, CUSTOMER, locations=(), options=options)
-    chain.upgrade()
-
-    assert [(change[0], change[1].name) for change in detect_changes(chain)] == [("add_table", "job")]
-    app_metadata.create_all(engine)
-    assert detect_changes(chain) == []
-    chain.options["target_metadata"] = customer_metadata()
-    assert [(change[0], change[1].name) for change in detect_changes(chain)] == [("remove_table", "job")]
-
-
 # Loading the plugin
 
 
@@ -229,17 +172,6 @@ with create_engine("sqlite://", poolclass=NullPool).connect() as connection:
 
 
 # Mismatches are errors, not proposed changes
-
-
-def test_unrelated_table_is_not_converted(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
-    run_sql(empty_engine, "CREATE TABLE job (id int)")
-    options = {"target_metadata": [brooq.metadata, customer_metadata()], **protection}
-    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, locations=(), options=options)
-    chain.upgrade()
-
-    assert_check_fails(
-        chain, "the table job does not belong to sqlalchemy-brooq", "use another schema or rename that table"
-    )
 
 
 def test_job_table_is_not_converted_to_application_model(

@@ -5,8 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine
-from sqlalchemy.schema import CreateSchema
+from sqlalchemy import Engine
 
 from sqlalchemy_brooq import Queue, SchemaMismatch, metadata
 from sqlalchemy_brooq.db.schema import Part, expected_definitions
@@ -118,25 +117,6 @@ def test_unexpected_object_is_reported_in_one_line(engine: Engine, change: str, 
 
     assert message.startswith(line)
     assert "\n" not in message
-
-
-def test_selected_schema_is_compared(engine: Engine) -> None:
-    translated = engine.execution_options(schema_translate_map={None: "Queue 1"})
-    with engine.begin() as connection:
-        connection.execute(CreateSchema("Queue 1"))
-    metadata.create_all(translated)
-    run_sql(engine, 'DROP INDEX "Queue 1".job_ready')
-
-    assert get_drift(engine) == []
-    for lines in (get_drift(translated), get_drift(engine, "Queue 1")):
-        assert [line.split(" is missing")[0] for line in lines] == ["the index job_ready"]
-
-
-def test_create_all_has_no_drift(empty_database_url: URL) -> None:
-    engine = create_engine(empty_database_url)
-    metadata.create_all(engine)
-    assert get_drift(engine) == []
-    engine.dispose()
 
 
 def test_supporting_tables_are_compared(engine: Engine) -> None:

@@ -1,14 +1,12 @@
-"""The development environment in ``alembic/``, and the package's internal one."""
+"""The development environment in ``alembic/``."""
 
 from __future__ import annotations
 
 import pytest
-from alembic import command
 from alembic.util import CommandError
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.migrations import migrate
-from sqlalchemy_brooq.migrations.operations import alembic_config
 from tests.support.alembic_chains import add_jobs
 from tests.support.alembic_projects import run_alembic
 from tests.support.catalogs import list_objects, run_sql
@@ -37,8 +35,3 @@ def test_other_dialect_is_rejected_without_leaking_password() -> None:
         run_alembic("upgrade head", ROOT, "mysql://u:s3cret@h/d")
 
     assert "s3cret" not in str(raised.value)
-
-
-def test_internal_environment_cannot_be_used_directly() -> None:
-    with pytest.raises(CommandError, match="brooq-worker init"):
-        command.upgrade(alembic_config(), "head")

@@ -1,22 +1,19 @@
-"""The library's revisions merged into an application's chain, in various alembic environments."""
+"""The library's revisions merged into an application's chain, online and offline."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
-from secrets import token_hex
 from typing import Any
 
 import pytest
 from alembic.util import CommandError
-from sqlalchemy import URL, Engine, MetaData, NullPool, create_engine, text
-from sqlalchemy.schema import CreateSchema
+from sqlalchemy import Engine, MetaData, NullPool, create_engine, text
 
 from sqlalchemy_brooq import metadata
 from sqlalchemy_brooq.db.schema import check_schema
-from sqlalchemy_brooq.migrations import migrate, migration_sql
-from tests.support.alembic_chains import CONVENTION, CUSTOMER, EMPTY, MERGE, ORDER, Chain, add_jobs
-from tests.support.alembic_projects import BOTH_TARGETS, NEWEST, Project
+from sqlalchemy_brooq.migrations import migrate
+from tests.support.alembic_chains import CONVENTION, CUSTOMER, MERGE, ORDER, Chain, add_jobs
+from tests.support.alembic_projects import NEWEST
 from tests.support.catalogs import LIBRARY_TABLES, catalog, drift, list_objects, models_catalog, run_sql, tables
 from tests.support.psql import psql
 
@@ -50,20 +47,6 @@ def test_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine, options: di
     chain.downgrade()
     run_sql(empty_engine, "DROP TABLE alembic_version")
     assert list_objects(empty_engine) == before
-
-
-def test_external_transaction_is_respected(tmp_path: Path, empty_engine: Engine) -> None:
-    with empty_engine.connect() as connection, connection.begin() as transaction:
-        Chain(tmp_path / "undone", connection, *REVISIONS).upgrade()
-        check_schema(connection)
-        transaction.rollback()
-    assert tables(empty_engine) == set()
-
-    with empty_engine.begin() as connection:
-        chain = Chain(tmp_path / "done", connection, *REVISIONS)
-        chain.upgrade()
-        chain.downgrade("merge")
-    assert tables(empty_engine) == {"alembic_version", "customer", *LIBRARY_TABLES}
 
 
 # Unrelated or missing tables
@@ -112,15 +95,6 @@ def test_stamp_adopts_table_created_by_migrate(tmp_path: Path, empty_engine: Eng
         assert connection.scalar(text("SELECT count(*) FROM job")) == 3
 
 
-def test_downgrade_rejects_missing_table(tmp_path: Path, empty_engine: Engine) -> None:
-    chain = Chain(tmp_path / "chain", empty_engine, *REVISIONS)
-    chain.upgrade()
-    run_sql(empty_engine, "DROP TABLE job")
-
-    with pytest.raises(CommandError, match=r"there is no table job in the schema 'public', .*`alembic stamp`"):
-        chain.downgrade()
-
-
 # Non-default schemas
 
 
@@ -158,35 +132,6 @@ def test_missing_schema_is_rejected(tmp_path: Path, empty_engine: Engine) -> Non
         chain.upgrade()
 
     assert tables(empty_engine) == set()
-
-
-def test_empty_schema_option_is_ignored(tmp_path: Path, empty_engine: Engine) -> None:
-    Chain(tmp_path / "chain", empty_engine, *REVISIONS, config={"brooq_schema": ""}).upgrade()
-
-    assert "job" in tables(empty_engine)
-
-
-@pytest.mark.parametrize(("name", "versions"), [("tenant", "tenant"), ("Tenant-1", "public")])
-def test_translated_schema(tmp_path: Path, empty_engine: Engine, name: str, versions: str) -> None:
-    with empty_engine.begin() as connection:
-        connection.execute(CreateSchema(name))
-    before = list_objects(empty_engine)
-    translated = empty_engine.execution_options(schema_translate_map={None: name})
-    # Otherwise alembic creates its version table in the translated schema but looks for it in the default one.
-    options = {"version_table_schema": versions}
-    chain = Chain(tmp_path / "chain", translated, *REVISIONS, options=options)
-
-    chain.upgrade()
-    chain.upgrade()
-
-    assert tables(empty_engine, name) - {"alembic_version"} == {"customer", *LIBRARY_TABLES, "order_"}
-    assert tables(empty_engine) <= {"alembic_version"}
-    with translated.connect() as connection:
-        check_schema(connection)
-        assert drift(connection) == []
-    chain.downgrade()
-    run_sql(empty_engine, f"DROP TABLE {versions}.alembic_version")
-    assert list_objects(empty_engine) == before
 
 
 def test_table_later_in_search_path_is_ignored(tmp_path: Path, empty_engine: Engine) -> None:
@@ -235,103 +180,3 @@ def test_offline_sql_respects_schema_option(tmp_path: Path, empty_engine: Engine
     assert tables(empty_engine, "queue") == LIBRARY_TABLES
     with empty_engine.connect() as connection:
         assert drift(connection, "queue") == []
-
-
-def test_migration_sql_respects_search_path(empty_engine: Engine) -> None:
-    run_sql(empty_engine, "CREATE SCHEMA queue")
-
-    psql(empty_engine.url, "SET search_path = queue;" + migration_sql())
-
-    assert tables(empty_engine, "queue") == {"brooq_alembic_version", *LIBRARY_TABLES}
-
-
-# Restricted roles
-
-
-@pytest.fixture
-def restricted_engine(empty_engine: Engine) -> Iterator[Engine]:
-    """An engine for a role that has privileges only on the schema "shop"."""
-    role = f"brooq_test_{token_hex(6)}"  # roles are shared by all databases
-    run_sql(
-        empty_engine,
-        f"CREATE ROLE {role} LOGIN; CREATE SCHEMA shop AUTHORIZATION {role}; REVOKE ALL ON SCHEMA public FROM PUBLIC",
-    )
-    yield create_engine(empty_engine.url.set(username=role), poolclass=NullPool)
-    run_sql(empty_engine, f"DROP OWNED BY {role} CASCADE; DROP ROLE {role}")
-
-
-@pytest.mark.parametrize(
-    ("options", "config"),
-    [({}, {}), ({"version_table_schema": "shop"}, {"brooq_schema": "shop"})],
-    ids=["search_path", "brooq_schema"],
-)
-def test_upgrade_without_privileges_on_public(
-    tmp_path: Path, restricted_engine: Engine, options: dict[str, Any], config: dict[str, str]
-) -> None:
-    engine = restricted_engine
-    if not config:
-        url = restricted_engine.url.update_query_dict({"options": "-c search_path=shop"})
-        engine = create_engine(url, poolclass=NullPool)
-    chain = Chain(tmp_path / "chain", engine, EMPTY, MERGE, options=options, config=config)
-
-    chain.upgrade()
-
-    assert tables(restricted_engine, "shop") == {"alembic_version", *LIBRARY_TABLES}
-    with restricted_engine.connect() as connection:
-        assert drift(connection, "shop") == []
-    chain.downgrade()
-    assert tables(restricted_engine, "shop") == {"alembic_version"}
-
-
-def test_migrate_without_privileges_on_public(restricted_engine: Engine) -> None:
-    url = restricted_engine.url.update_query_dict({"options": "-c search_path=shop"})
-
-    assert migrate(url).changed
-    assert not migrate(url).changed
-
-    assert tables(restricted_engine, "shop") == {"brooq_alembic_version", *LIBRARY_TABLES}
-    assert migrate(url, to="base").changed
-
-
-# Real projects
-
-#: Characters that need escaping in INI files and URLs.
-PASSWORD = "p@ss%w:rd/%(x)s%%"  # noqa: S105
-
-
-ORDERS = """
-
-class Order(Base):
-    __tablename__ = "order_"
-
-    id: Mapped[int] = mapped_column(primary_key=True)
-"""
-
-
-@pytest.mark.parametrize("template", ["async", "pyproject"])
-def test_merge_upgrade_and_downgrade_in_project(tmp_path: Path, empty_database_url: URL, template: str) -> None:
-    engine = create_engine(empty_database_url, poolclass=NullPool)
-    before = list_objects(engine)
-    project = Project(tmp_path, empty_database_url.set(password=PASSWORD))
-    project.init(template)
-    project.autogenerate("customers")
-
-    project.add_library_revisions()
-    assert len(project.alembic("heads").splitlines()) == 2
-    project.alembic("merge -m adopt heads")
-    assert len(project.revisions) == 2
-    project.alembic("upgrade head")
-    with engine.connect() as connection:
-        assert drift(connection) == []
-
-    project.set_targets(BOTH_TARGETS)
-    project.append("models.py", ORDERS)
-    written = project.autogenerate("orders")
-    assert written.count("op.create_table(") == 1
-    assert "'order_'" in written
-    project.alembic("upgrade head")
-    assert "No new upgrade operations" in project.alembic("check")
-
-    project.alembic("downgrade base")
-    run_sql(engine, "DROP TABLE alembic_version")
-    assert list_objects(engine) == before

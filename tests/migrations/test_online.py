@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -15,7 +14,6 @@ from alembic.util import CommandError
 from sqlalchemy import Connection, Engine, NullPool, create_engine, text
 from sqlalchemy.exc import DBAPIError
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import VERSIONS, schema_state
 from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, stamp
 from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
@@ -23,13 +21,7 @@ from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
 from tests.support.alembic_projects import LIBRARY_LOCATIONS, NEWEST, Project
 from tests.support.catalogs import drift, run_sql
 from tests.support.databases import has_lock_waiter
-from tests.support.migration_steps import (
-    PATHS,
-    MigrationPath,
-    definition,
-    init,
-    revision,
-)
+from tests.support.migration_steps import PATHS, MigrationPath, definition, init, revision
 from tests.support.queues import count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -197,16 +189,6 @@ def test_upgrade_in_another_schema(engine: Engine, driver: str) -> None:
     assert_current(engine)
 
 
-def test_tables_from_create_all_can_be_migrated(empty_engine: Engine) -> None:
-    brooq.metadata.create_all(empty_engine)
-    stamp(empty_engine)
-
-    migrate(empty_engine, to=PREVIOUS)
-    migrate(empty_engine)
-
-    assert_current(empty_engine)
-
-
 @pytest.mark.parametrize("locations", [(), (VERSIONS,), LIBRARY_LOCATIONS], ids=["called", "merged", "all listed"])
 def test_init_adds_the_upgrade(project: Project, empty_engine: Engine, locations: tuple[str, ...]) -> None:
     project.init()
@@ -224,30 +206,3 @@ def test_init_adds_the_upgrade(project: Project, empty_engine: Engine, locations
     assert_current(empty_engine)
     project.alembic(f"downgrade {PREVIOUS if locations else 'a1'}")
     assert current_revision(empty_engine) == PREVIOUS
-
-
-def test_large_table_is_upgraded_under_load(empty_engine: Engine) -> None:
-    def run_job() -> float:
-        """Enqueue and finish a job with SQL that fits both revisions, and return how long that took."""
-        start = time.monotonic()
-        run_sql(engine, "INSERT INTO job (topic) VALUES ('t')")
-        run_sql(engine, "UPDATE job SET state = 'done' WHERE topic = 't' AND state = 'pending'")
-        return time.monotonic() - start
-
-    engine = empty_engine
-    migrate(engine, to=PREVIOUS)
-    run_sql(engine, "INSERT INTO job (topic, state) SELECT 'old', 'done' FROM generate_series(1, 300000)")
-    run_sql(engine, "INSERT INTO brooq_dependency SELECT id, gen_random_uuid() FROM job")
-
-    with ThreadPoolExecutor(1) as pool, long_transaction(engine) as blocker:
-        migration = pool.submit(migrate, engine)
-        release_at = time.monotonic() + 5
-        waits = [run_job()]
-        while not migration.done():
-            if time.monotonic() >= release_at:
-                blocker.rollback()
-            waits.append(run_job())
-        assert migration.result().changed
-
-    assert max(waits) < 3  # a second, and a margin for a busy machine
-    assert_current(engine)

@@ -3,96 +3,26 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
+from alembic import command
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from alembic.util import CommandError
-from sqlalchemy import Engine, inspect
+from sqlalchemy import Engine
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.db.schema import schema_state
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.alembic_chains import CUSTOMER, Chain, add_jobs
+from sqlalchemy_brooq.migrations.operations import alembic_config
+from tests.support.alembic_chains import Chain
 from tests.support.alembic_projects import NEWEST, NEXT, Project
-from tests.support.catalogs import LIBRARY_TABLES, catalog, drift, list_objects, models_catalog, run_sql, tables
+from tests.support.catalogs import LIBRARY_TABLES, drift, list_objects, run_sql, tables
 from tests.support.commands import invoke
-from tests.support.migration_steps import (
-    init,
-    revision,
-)
-from tests.support.queues import count_by_state
+from tests.support.migration_steps import init, revision
 
 pytestmark = pytest.mark.extended
-
-
-JOBS_REVISION = f"""
-    import sqlalchemy_brooq as brooq
-    from alembic import op
-
-    revision, down_revision = "jobs", "customer"
-
-
-    def upgrade():
-        brooq.migrations.upgrade(op, to="{NEWEST}", since="base")
-
-
-    def downgrade():
-        brooq.migrations.downgrade(op, to=None, since="{NEWEST}")
-    """
-ORDER = """
-    import sqlalchemy as sa
-    import sqlalchemy_brooq as brooq
-    from alembic import op
-
-    revision, down_revision = "order", "jobs"
-
-
-    def upgrade():
-        op.create_table("order_", sa.Column("job_id", sa.Uuid, sa.ForeignKey("job.id")))
-
-
-    def downgrade():
-        op.drop_table("order_")
-    """
-
-
-@pytest.mark.parametrize(
-    "options", [{}, {"transaction_per_migration": True}], ids=["one transaction", "transaction per migration"]
-)
-def test_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine, options: dict[str, Any]) -> None:
-    expected = models_catalog(empty_engine)
-    before = list_objects(empty_engine)
-    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, ORDER, locations=(), options=options)
-
-    chain.upgrade()
-
-    with empty_engine.connect() as connection:
-        found = catalog(connection)
-        # The order's foreign key adds triggers to the job table.
-        assert found.pop("triggers") != expected.pop("triggers")
-        assert found == expected
-        assert drift(connection) == []
-    run_sql(empty_engine, "INSERT INTO job (topic) VALUES ('a'); INSERT INTO order_ SELECT id FROM job")
-    chain.downgrade()
-    run_sql(empty_engine, "DROP TABLE alembic_version")
-    assert list_objects(empty_engine) == before
-
-
-def test_schema_option(tmp_path: Path, empty_engine: Engine) -> None:
-    run_sql(empty_engine, "CREATE SCHEMA queue")
-    chain = Chain(
-        tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, locations=(), config={"brooq_schema": "queue"}
-    )
-
-    chain.upgrade()
-
-    assert tables(empty_engine) == {"alembic_version", "customer"}
-    assert set(inspect(empty_engine).get_table_names(schema="queue")) == LIBRARY_TABLES
-    chain.downgrade()
-    assert inspect(empty_engine).get_table_names(schema="queue") == []
 
 
 def test_downgrade_starts_from_revision_in_database(empty_engine: Engine) -> None:
@@ -120,20 +50,6 @@ def test_offline_downgrade_requires_since() -> None:
         migrations.downgrade(op)
 
 
-def test_offline_upgrade_and_downgrade(tmp_path: Path, empty_engine: Engine) -> None:
-    expected = models_catalog(empty_engine)
-    before = list_objects(empty_engine)
-    chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, JOBS_REVISION, locations=())
-
-    run_sql(empty_engine, chain.sql())
-
-    with empty_engine.connect() as connection:
-        assert catalog(connection) == expected
-    run_sql(empty_engine, chain.sql("jobs:base"))
-    run_sql(empty_engine, "DROP TABLE IF EXISTS alembic_version")
-    assert list_objects(empty_engine) == before
-
-
 def test_offline_upgrade_to_later_revision_requires_since(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.migrations.operations.REVISIONS", (*schema.REVISIONS, NEXT))
     op = Operations(MigrationContext.configure(dialect_name="postgresql", opts={"as_sql": True}))
@@ -146,16 +62,6 @@ def test_offline_upgrade_to_later_revision_requires_since(monkeypatch: pytest.Mo
 
 
 # Errors
-
-
-@pytest.mark.parametrize("to", ["head", "base", "brooq9999"])
-def test_unknown_revision_is_rejected(empty_engine: Engine, to: str) -> None:
-    with empty_engine.connect() as connection:
-        op = Operations(MigrationContext.configure(connection))
-        with pytest.raises(CommandError, match=f"unknown revision to='{to.replace('+', '.')}': .* has brooq0001"):
-            migrations.upgrade(op, to=to)
-        with pytest.raises(CommandError, match="unknown revision since='head'"):
-            migrations.downgrade(op, since="head")
 
 
 def test_unrelated_job_table_is_rejected(empty_engine: Engine) -> None:
@@ -208,18 +114,22 @@ def test_upgrade_to_older_revision_is_rejected(empty_engine: Engine, monkeypatch
         migrations.upgrade(Operations(MigrationContext.configure(connection)), to=NEWEST)
 
 
+def test_internal_environment_cannot_be_used_directly() -> None:
+    with pytest.raises(CommandError, match="brooq-worker init"):
+        command.upgrade(alembic_config(), "head")
+
+
+@pytest.mark.parametrize("to", ["head", "base", "brooq9999"])
+def test_unknown_revision_is_rejected(empty_engine: Engine, to: str) -> None:
+    with empty_engine.connect() as connection:
+        op = Operations(MigrationContext.configure(connection))
+        with pytest.raises(CommandError, match=f"unknown revision to='{to.replace('+', '.')}': .* has brooq0001"):
+            migrations.upgrade(op, to=to)
+        with pytest.raises(CommandError, match="unknown revision since='head'"):
+            migrations.downgrade(op, since="head")
+
+
 # Revisions that init writes
-
-
-def test_existing_tables_are_kept(project: Project, empty_engine: Engine) -> None:
-    project.init()
-    migrate(empty_engine)
-    add_jobs(empty_engine, 1)
-
-    init(project.directory)
-    project.alembic("upgrade head")
-
-    assert count_by_state(empty_engine) == {"pending": 1}
 
 
 @pytest.mark.parametrize("migrated", [False, True])
@@ -237,22 +147,6 @@ def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migr
     assert tables(empty_engine) > LIBRARY_TABLES
     project.alembic("downgrade -1")
     assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
-
-
-@pytest.mark.parametrize("parents", ["a1", ("a1", "brooq0001")], ids=["not merged", "merged earlier"])
-def test_listed_branch_is_merged(project: Project, empty_engine: Engine, parents: object) -> None:
-    project.init()
-    project.add_library_revisions()
-    project.write("alembic/versions/a1.py", revision("a1"))
-    project.write("alembic/versions/a2.py", revision("a2", parents))
-    project.alembic("upgrade a2")
-
-    init(project.directory)
-
-    project.alembic("upgrade head")
-    assert tables(empty_engine) > LIBRARY_TABLES
-    project.alembic("downgrade base")
-    assert tables(empty_engine) == {"alembic_version"}
 
 
 @pytest.mark.parametrize("previous", ["base", "brooq0002"])

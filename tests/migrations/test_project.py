@@ -17,13 +17,7 @@ from tests.support.alembic_chains import CUSTOMER, Chain, customer_metadata
 from tests.support.alembic_projects import NEWEST, Project, run_alembic
 from tests.support.catalogs import LIBRARY_TABLES, tables
 from tests.support.commands import invoke
-from tests.support.migration_steps import (
-    SETUP_HINTS,
-    assert_check_fails,
-    detect_changes,
-    init,
-    revision,
-)
+from tests.support.migration_steps import SETUP_HINTS, assert_check_fails, detect_changes, init, revision
 from tests.support.processes import ROOT
 
 INI = "[alembic]\npath_separator = newline\n"

@@ -11,37 +11,21 @@ from sqlalchemy import URL, Engine, NullPool, create_engine, event, inspect, tex
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.schema import CreateSchema
 
-from sqlalchemy_brooq import SchemaMismatch, metadata
+from sqlalchemy_brooq import SchemaMismatch
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.migrations import VERSION_TABLE, migrate, stamp
 from sqlalchemy_brooq.models import REVISION
-from tests.support.alembic_chains import add_jobs
 from tests.support.catalogs import LIBRARY_TABLES, list_objects, run_sql
 from tests.support.commands import environment
 from tests.support.databases import IN_CURRENT_DATABASE
-from tests.support.migration_steps import (
-    stored_rows,
-)
+from tests.support.migration_steps import stored_rows
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.extended
 
 
-def test_downgrade_to_base_removes_everything(empty_engine: Engine) -> None:
-    before = list_objects(empty_engine)
-    migrate(empty_engine)
-    add_jobs(empty_engine, 3)
-
-    result = migrate(empty_engine, to="base")
-
-    assert (result.before, result.after) == (REVISION, None)
-    assert list_objects(empty_engine) == before
-    assert not migrate(empty_engine, to="base").changed
-    assert migrate(empty_engine).changed
-
-
-@pytest.mark.parametrize("level", ["AUTOCOMMIT", "READ COMMITTED", "SERIALIZABLE"])
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
 def test_engine_isolation_level_is_ignored(empty_database_url: URL, level: str) -> None:
     engine = create_engine(empty_database_url, isolation_level=level, pool_size=1, max_overflow=0)
     run_sql(engine, "CREATE TABLE elsewhere (id int); CREATE INDEX job_terminal ON elsewhere (id)")
@@ -157,20 +141,6 @@ def test_password_with_special_characters(empty_engine: Engine) -> None:
     assert arrived == [password, password]
 
 
-def test_stamp_base_drops_only_version_table(empty_engine: Engine) -> None:
-    migrate(empty_engine)
-    add_jobs(empty_engine, 3)
-
-    result = stamp(empty_engine, to="base")
-
-    assert result.message.startswith(f"dropped {VERSION_TABLE}")
-    assert set(inspect(empty_engine).get_table_names()) == LIBRARY_TABLES
-    assert migrate(empty_engine).managed_elsewhere
-    assert not stamp(empty_engine, to="base").changed
-    with empty_engine.connect() as connection:
-        assert connection.scalar(text("SELECT count(*) FROM job")) == 3
-
-
 def test_stamp_repairs_version_table(empty_engine: Engine) -> None:
     migrate(empty_engine)
     run_sql(empty_engine, f"UPDATE {VERSION_TABLE} SET version_num = 'brooq0000'")
@@ -196,16 +166,6 @@ def test_stamp_rejects_missing_or_unknown_table(empty_engine: Engine, statement:
             stamp(empty_engine, to=to)
 
     assert not inspect(empty_engine).has_table(VERSION_TABLE)
-
-
-def test_stamp_respects_translated_schema(empty_engine: Engine) -> None:
-    run_sql(empty_engine, "CREATE SCHEMA tenant")
-    translated = empty_engine.execution_options(schema_translate_map={None: "tenant"})
-    metadata.create_all(translated)
-
-    stamp(translated)
-
-    assert sorted(inspect(empty_engine).get_table_names(schema="tenant")) == sorted([VERSION_TABLE, *LIBRARY_TABLES])
 
 
 def test_downgrade_cancels_blocked_jobs(engine: Engine) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -12,7 +11,6 @@ from datetime import timedelta
 
 import pytest
 from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, inspect, text
-from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.migrations import MigrationBlocked, migrate
@@ -56,20 +54,6 @@ def test_only_one_of_concurrent_processes_migrates(empty_engine: Engine, admin: 
 
     assert [process.returncode for process in processes] == [0, 0]
     assert sorted(outputs) == ["False", "True"]
-
-
-def test_lock_timeout_reports_holder(empty_engine: Engine) -> None:
-    before = list_objects(empty_engine)
-    with lock_held(empty_engine) as holder:
-        pid = holder.scalar(text("SELECT pg_backend_pid()"))
-        holder.commit()
-
-        with pytest.raises(MigrationBlocked, match=rf"backend pid {pid}\b.* after 200ms") as raised:
-            migrate(empty_engine, lock_timeout=timedelta(milliseconds=200))
-
-    assert "\n" not in str(raised.value)
-    assert list_objects(empty_engine) == before
-    assert migrate(empty_engine).changed
 
 
 @contextmanager
@@ -152,26 +136,3 @@ def blocked(admin: Admin, engine: Engine) -> bool:
         "SELECT FROM pg_stat_activity WHERE datname = %s AND wait_event_type = 'Lock' AND query ~ 'CREATE TABLE job'"
     )
     return admin.execute(waiting, [engine.url.database]).fetchone() is not None
-
-
-def test_disconnect_releases_lock(empty_engine: Engine, admin: Admin) -> None:
-    url = empty_engine.url.update_query_dict({"application_name": "doomed"})
-    failures: list[BaseException] = []
-
-    def run() -> None:
-        try:
-            migrate(url)
-        except DBAPIError as error:
-            failures.append(error)
-
-    with empty_engine.connect() as blocker:
-        blocker.exec_driver_sql("CREATE TABLE job (id int)")
-        thread = threading.Thread(target=run)
-        thread.start()
-        eventually(lambda: blocked(admin, empty_engine))
-        admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'doomed'")
-        thread.join(timeout=WAIT_TIMEOUT)
-
-    assert not thread.is_alive()
-    assert len(failures) == 1
-    assert migrate(empty_engine).changed

@@ -12,15 +12,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.database import migrate_command
 from sqlalchemy_brooq.db.schema import REVISIONS
 from tests.support.catalogs import drift
-from tests.support.migration_steps import (
-    MigrationPath,
-    called,
-    definition,
-    merged,
-    offline,
-    standalone,
-    stored_rows,
-)
+from tests.support.migration_steps import MigrationPath, called, definition, merged, offline, standalone, stored_rows
 from tests.support.rows import insert_jobs
 
 

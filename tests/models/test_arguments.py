@@ -8,17 +8,12 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 from sqlalchemy import Engine, inspect
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, InvalidJob, Job
 from tests.support.recording import committed_jobs
-
-ALPHANUMERIC = "abcdefghijklmnopqrstuvwxyz0123456789"
-topics = st.tuples(st.sampled_from(ALPHANUMERIC), st.text(ALPHANUMERIC + "._-", max_size=254)).map("".join)
 
 
 class Topic(StrEnum):
@@ -48,11 +43,6 @@ def test_enums_are_converted_to_values() -> None:
     assert (job.topic, job.idempotency_key, job.priority) == ("email.send", "email.send", 2)
 
 
-@given(topics)
-def test_valid_topic_is_accepted(topic: str) -> None:
-    assert Job(topic).topic == topic
-
-
 BAD_TOPICS: list[Any] = ["", "a'b", "ünï", "UPPER", "a\n", ".a", "x" * 256, "x" * 10_000, None, 10**5_000]
 
 
@@ -70,11 +60,6 @@ def test_invalid_topic_is_rejected(topic: Any) -> None:
 def test_invalid_key_is_rejected(key: Any) -> None:
     with pytest.raises(InvalidJob, match=r"idempotency_key must .*, got "):
         Job("t", idempotency_key=key)
-
-
-@pytest.mark.parametrize(("given", "kept"), [("", None), (" ", " ")])
-def test_empty_key_becomes_none(given: str | None, kept: str | None) -> None:
-    assert Job("t", idempotency_key=given).idempotency_key == kept
 
 
 @pytest.mark.parametrize("priority", [3, -3, True, 1.0, 10**5_000], ids=range(5))

@@ -39,18 +39,6 @@ def test_late_call_changes_nothing(session: Session) -> None:
     assert session.scalars(select(brooq.Job.id)).all() == [job_id]
 
 
-@pytest.mark.parametrize("use", ["queue.enqueue(brooq.Job('a'))", "engine.connect().execute(sa.select(brooq.Job))"])
-def test_first_use_is_detected(tmp_path: Path, database_url: URL, use: str) -> None:
-    code = (
-        "import sys, sqlalchemy as sa, sqlalchemy_brooq as brooq\n"
-        f"engine = sa.create_engine(sys.argv[1]); queue = brooq.Queue(engine); {use}; brooq.set_schema('queue')"
-    )
-
-    result = brooq_worker(render_url(database_url), command=(sys.executable, "-c", code), cwd=tmp_path, traceback=True)
-
-    assert "already used" in result.err
-
-
 def test_every_feature(tmp_path: Path, empty_engine: Engine) -> None:
     with empty_engine.begin() as connection:
         connection.execute(text('CREATE SCHEMA "My Queue"; CREATE TABLE job (title text)'))

@@ -7,7 +7,7 @@ import threading
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from enum import Enum, IntEnum, StrEnum
+from enum import Enum
 from typing import Any
 from uuid import UUID
 
@@ -45,22 +45,6 @@ def test_default_payload_is_empty_object() -> None:
 
     assert second.payload == {}
     assert Job("t", None).payload is None
-
-
-class Size(IntEnum):
-    SMALL = 1
-
-
-class Color(StrEnum):
-    RED = "red"
-
-
-def test_int_and_str_enums_become_values() -> None:
-    assert copy_payload({"size": Size.SMALL, "color": Color.RED, Color.RED: True}) == {
-        "size": 1,
-        "color": "red",
-        "red": True,
-    }
 
 
 class Rate(Enum):

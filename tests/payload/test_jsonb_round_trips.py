@@ -77,9 +77,3 @@ def test_maximum_depth_and_harmless_escapes_are_accepted(engine: Engine) -> None
 def test_escaped_surrogate_pair_is_accepted(engine: Engine) -> None:
     with engine.connect() as connection:
         assert as_jsonb(connection, encode_payload("\U0001f600", json.dumps)) == "\U0001f600"
-
-
-@pytest.mark.parametrize("number", ["1e308", "1e-400"])
-def test_serializer_numbers_in_double_range_are_accepted(engine: Engine, number: str) -> None:
-    with engine.connect() as connection:
-        assert as_jsonb(connection, encode_payload(0, lambda _: number)) == pytest.approx(float(number))

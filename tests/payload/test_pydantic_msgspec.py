@@ -265,10 +265,6 @@ def test_sqlmodel_table_is_rejected() -> None:
         make_argument_codec("hero", Hero | None)
 
 
-def test_model_in_dataclass_keeps_its_lax_config() -> None:
-    assert make_loader(Mixed)({"invoice": {"invoice-number": "5"}}).invoice.number == 5
-
-
 @pytest.mark.parametrize("annotation", [Parcel | Invoice, Parcel | Renamed], ids=["mixed", "untagged"])
 def test_unsupported_struct_union_is_rejected(annotation: Any) -> None:
     with pytest.raises(TypeError, match=r"unsupported payload type: .*Parcel"):

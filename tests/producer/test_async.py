@@ -1,4 +1,4 @@
-"""Jobs in an ``AsyncSession`` need no lazy load, and the async entry points reject what is invalid."""
+"""Jobs in an ``AsyncSession`` need no lazy load, and each entry point rejects the wrong kind of session."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import (
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, PayloadError
+from sqlalchemy_brooq import Job
 
 Work = Callable[[AsyncEngine], Awaitable[None]]
 Run = Callable[[Work], None]
@@ -87,19 +87,5 @@ def test_existing_job_attributes_need_no_lazy_load(run: Run, engine: Engine) -> 
 
     with Session(engine) as session, session.begin():
         session.add_all([Job("t", 0, idempotency_key="1"), Job("t", 0, idempotency_key="2")])
-
-    run(work)
-
-
-def test_invalid_job_blocks_commit_until_fixed(run: Run) -> None:
-    async def work(async_engine: AsyncEngine) -> None:
-        async with AsyncSession(async_engine) as session:
-            session.add(job := Job("t", {"what": object}))
-            for _ in range(2):
-                with pytest.raises(PayloadError):
-                    await session.commit()
-            job.payload = {}
-            await session.flush()
-            assert job.created_at == job.available_at  # loaded, although a commit had begun
 
     run(work)

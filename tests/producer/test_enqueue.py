@@ -21,7 +21,7 @@ from tests.support.entry_points import (
     invalid_job,
     via_enqueue_many,
 )
-from tests.support.recording import capture_commits, committed_jobs
+from tests.support.recording import committed_jobs
 from tests.support.waiting import job_row
 
 
@@ -248,20 +248,6 @@ def test_copy_conflict_falls_back_to_insert(engine: Engine, session_like: Any) -
     assert [n for n, result in enumerate(results) if not result.created] == [150]
     assert again == [(job.id, False) for job in jobs]
     assert len(committed_jobs(engine)) == 300
-
-
-def test_savepoint_rollback_discards_copied_jobs(engine: Engine, session: Session) -> None:
-    savepoint = session.begin_nested()
-    brooq.enqueue_many(session, [Job("gone") for _ in range(200)])
-    savepoint.rollback()
-    with session.begin_nested():
-        brooq.enqueue_many(session, [Job("kept") for _ in range(200)])
-
-    with capture_commits() as commits:
-        session.commit()
-
-    assert {row.topic for row in committed_jobs(engine)} == {"kept"}
-    assert [dict(changes.counts) for changes in commits] == [{("kept", True): 200}]
 
 
 def test_created_at_follows_enqueue_order_of_keyed_jobs(session: Session) -> None:

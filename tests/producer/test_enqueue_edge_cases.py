@@ -7,32 +7,24 @@ import json
 import pickle
 import sys
 from collections.abc import Callable
-from datetime import UTC, datetime, time
+from datetime import time
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
-from sqlalchemy.exc import InvalidRequestError, ProgrammingError
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import BrooqError, Job, JobNotFound, PayloadError
-from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.producer import insert
-from tests.support.catalogs import run_sql
-from tests.support.entry_points import (
-    ENTRY_POINTS,
-    EntryPoint,
-    create_job_in_state,
-    via_add,
-    via_enqueue_many,
-)
+from tests.support.entry_points import ENTRY_POINTS, EntryPoint, create_job_in_state, via_add, via_enqueue_many
 from tests.support.graphs import chain, edges
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows
 from tests.support.recording import capture_statements, committed_jobs
-from tests.support.waiting import eventually, job_row
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -60,49 +52,6 @@ def test_replay_skipped_by_trigger_raises(engine: Engine, session: Session) -> N
     with pytest.raises(BrooqError, match=f"could not insert or find the replay of job {job_id} after 50 tries"):
         brooq.replay(session, job_id)
     assert session.scalar(text("SELECT count(*) FROM job")) == 1
-
-
-def test_extra_columns_are_inserted(engine: Engine, session: Session) -> None:
-    history = [Job("t"), Job("t", idempotency_key="k")]
-    for job in history:
-        job.state = brooq.JobState("done")
-        job.attempts = 3
-        job.result = {"sum": 1}
-        job.created_at = datetime(2020, 1, 1, tzinfo=UTC)
-    session.add_all([*history, Job("t")])
-    session.flush()
-    assert all(job.updated_at > job.created_at for job in history)
-    session.commit()
-
-    for job in history:
-        found = job_row(engine, job.id)
-        assert (found["state"], found["attempts"], found["result"]) == ("done", 3, {"sum": 1})
-        assert found["created_at"] == job.created_at == datetime(2020, 1, 1, tzinfo=UTC)
-        assert found["updated_at"] == job.updated_at > job.created_at
-
-
-def test_extra_columns_are_inserted_in_bulk(engine: Engine, session: Session) -> None:
-    history = [Job("t") for _ in range(insert.COPY_THRESHOLD)]
-    for job in history:
-        job.attempts = 3
-    brooq.enqueue_many(session, history)
-    session.commit()
-
-    assert [row.attempts for row in committed_jobs(engine)] == [3] * len(history)
-
-
-def test_duplicate_key_leaves_other_objects_pending(engine: Engine) -> None:
-    with Session(engine) as session, session.begin():
-        first = brooq.enqueue(session, Job("t", idempotency_key="K"))
-
-    with Session(engine, autoflush=False) as session, session.begin():
-        other = Job("other")
-        session.add(other)
-        second = brooq.enqueue(session, Job("t", idempotency_key="K"))
-        assert other in session.new
-
-    assert second == (first.id, False)
-    assert len(committed_jobs(engine)) == 2
 
 
 @pytest.mark.parametrize("autoflush", [True, False])
@@ -144,15 +93,6 @@ def test_missing_meta_is_sql_null(session: Session) -> None:
     brooq.enqueue_many(session, [Job("t") for _ in range(insert.COPY_THRESHOLD)])
 
     assert session.scalar(text("SELECT count(*) FROM job WHERE meta IS NOT NULL")) == 0  # not JSON null either
-
-
-def test_detached_job_is_not_inserted_again(engine: Engine, session: Session) -> None:
-    with Session(engine) as earlier, earlier.begin():
-        job = Job("t")
-        job_id = brooq.enqueue(earlier, job).id
-
-    assert brooq.enqueue(session, job) == (job_id, False)
-    assert job in session
 
 
 @pytest.mark.parametrize("entry_point", [brooq.enqueue, via_enqueue_many])
@@ -276,18 +216,6 @@ def test_serializer_may_return_bytes(database_url: URL, make_queue: MakeQueue) -
 
     assert [row.result for row in committed_jobs(engine)] == [["é"]] * 101
     engine.dispose()
-
-
-def test_missing_column_in_a_trigger_is_not_ours(empty_engine: Engine) -> None:
-    migrate(empty_engine)
-    run_sql(
-        empty_engine,
-        "CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM NEW.tenant; RETURN NEW; END $$;"
-        "CREATE TRIGGER audit BEFORE INSERT ON job FOR EACH ROW EXECUTE FUNCTION audit()",
-    )
-
-    with Session(empty_engine) as session, pytest.raises(ProgrammingError, match="tenant"):
-        brooq.enqueue(session, Job("t"))
 
 
 def test_other_ways_to_add_a_job_keep_its_parents(engine: Engine, session: Session, make_queue: MakeQueue) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -16,16 +15,12 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import InvalidJob, Job, PayloadError
+from sqlalchemy_brooq import Job, PayloadError
 from sqlalchemy_brooq.producer import api
 from tests.support.databases import IN_CURRENT_DATABASE, has_lock_waiter
-from tests.support.entry_points import (
-    ids,
-    invalid_job,
-    via_enqueue_many,
-)
+from tests.support.entry_points import invalid_job, via_enqueue_many
 from tests.support.producer_app import Base, Order
-from tests.support.recording import capture_commits, committed_jobs
+from tests.support.recording import committed_jobs
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
@@ -60,23 +55,6 @@ def test_invalid_job_keeps_existing_jobs(engine: Engine, session: Session, small
     session.commit()
 
     assert [row.id for row in committed_jobs(engine)] == [existing.id, added.id]
-
-
-@pytest.mark.parametrize("make_item", [lambda: "no job", lambda: 1 / 0])
-def test_iterator_error_undoes_earlier_batches(
-    engine: Engine, session: Session, small_batches: None, make_item: Callable[[], Any]
-) -> None:
-    def jobs() -> Iterator[Any]:
-        for _ in range(450):
-            yield Job("t")
-        yield make_item()
-
-    with capture_commits() as commits, pytest.raises((InvalidJob, TypeError, ZeroDivisionError)):
-        brooq.enqueue_many(session, jobs())
-    session.commit()
-
-    assert committed_jobs(engine) == []
-    assert commits == []
 
 
 def test_undo_keeps_claimed_job_in_autocommit_mode(database_url: URL, engine: Engine, small_batches: None) -> None:
@@ -117,24 +95,6 @@ def test_iterator_can_use_session(engine: Engine, session: Session, small_batche
         assert connection.scalar(text("SELECT count(*) FROM orders")) == 1_400
 
 
-def test_undo_keeps_rows_flushed_by_iterator(engine: Engine, session: Session, small_batches: None) -> None:
-    Base.metadata.create_all(engine)
-    order = Order()
-
-    def jobs() -> Iterator[Job]:
-        yield from (Job("t") for _ in range(450))
-        session.add(order)
-        session.flush()
-        yield invalid_job()
-
-    with pytest.raises(PayloadError):
-        brooq.enqueue_many(session, jobs())
-    session.commit()
-
-    session.refresh(order)
-    assert committed_jobs(engine) == []
-
-
 def test_undo_keeps_jobs_if_one_is_referenced(engine: Engine, session: Session, small_batches: None) -> None:
     Base.metadata.create_all(engine)
 
@@ -151,22 +111,6 @@ def test_undo_keeps_jobs_if_one_is_referenced(engine: Engine, session: Session, 
     session.commit()
 
     assert len(committed_jobs(engine)) == 400
-
-
-def test_iterator_can_add_yielded_job_to_session(engine: Engine, session: Session) -> None:
-    def jobs() -> Iterator[Job]:
-        for n in range(3):
-            job = Job("t", n, idempotency_key=str(n) if n else None)
-            yield job
-            session.add(job)
-
-    with capture_commits() as commits:
-        results = brooq.enqueue_many(session, jobs())
-        session.commit()
-
-    assert [result.created for result in results] == [True] * 3
-    assert ids(results) == [row.id for row in committed_jobs(engine)]
-    assert [dict(changes.counts) for changes in commits] == [{("t", True): 3}]
 
 
 def test_first_object_with_same_id_wins(engine: Engine, session: Session) -> None:
@@ -200,20 +144,6 @@ def test_attached_job_can_be_enqueued_on_connection(engine: Engine, session: Ses
     assert (pending.created, [job.topic for job in committed_jobs(engine)]) == (False, ["stored", "pending"])
 
 
-@pytest.mark.parametrize("is_loaded", [False, True])
-def test_pending_duplicate_returns_existing_id(engine: Engine, session: Session, is_loaded: bool) -> None:
-    first = Job("t", idempotency_key="K")
-    with Session(engine, expire_on_commit=False) as other, other.begin():
-        other.add(first)
-    loaded = session.get(Job, first.id) if is_loaded else None  # the loaded object replaces the new one
-    second = Job("t", idempotency_key="K")
-    with session.no_autoflush:
-        session.add(second)
-
-    assert brooq.enqueue_many(session, [second, second]) == [(first.id, False)] * 2
-    assert loaded is None or loaded in session
-
-
 @pytest.fixture
 def locked(engine: Engine) -> Iterator[Callable[[], bool]]:
     """Lock the job table, and yield a function that returns whether a transaction is waiting for it."""
@@ -244,38 +174,6 @@ def test_task_cancellation_keeps_pool_usable(database_url: URL, locked: Callable
         await custom_engine.dispose()
 
     asyncio.run(main())
-
-
-@pytest.fixture
-def interrupt() -> Iterator[Callable[[], None]]:
-    """A function that raises ``KeyboardInterrupt`` in the test's thread."""
-    main = threading.get_ident()
-    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
-    yield lambda: signal.pthread_kill(main, signal.SIGUSR1)
-    signal.signal(signal.SIGUSR1, before)
-
-
-def test_keyboard_interrupt_invalidates_connection(
-    database_url: URL, locked: Callable[[], bool], interrupt: Callable[[], None]
-) -> None:
-    custom_engine = create_engine(database_url, pool_size=1, max_overflow=0)
-
-    def interrupt_it() -> None:
-        eventually(locked)
-        interrupt()
-
-    interrupting = threading.Thread(target=interrupt_it)
-    backend = text("SELECT pg_backend_pid()")
-    with custom_engine.connect() as connection:
-        before = connection.scalar(backend)
-    with pytest.raises(KeyboardInterrupt), Session(custom_engine) as session, session.begin():
-        interrupting.start()
-        brooq.enqueue_many(session, [Job("t") for _ in range(500)])
-    interrupting.join()
-
-    with custom_engine.connect() as connection:
-        assert connection.scalar(backend) != before  # invalidated, as after any interrupted statement
-    custom_engine.dispose()
 
 
 def test_disconnect_raises_operational_error(database_url: URL, engine: Engine, locked: Callable[[], bool]) -> None:

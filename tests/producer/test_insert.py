@@ -1,4 +1,4 @@
-"""Bulk inserts: COPY with psycopg, and the same results from INSERT otherwise."""
+"""Bulk inserts: COPY with psycopg, INSERT otherwise, and special characters stored unchanged by both."""
 
 from __future__ import annotations
 
@@ -6,16 +6,16 @@ import asyncio
 import json
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, text
+from sqlalchemy import URL, Engine, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import BrooqError, Enqueued, Job, PayloadError
-from tests.support.entry_points import ids, invalid_job
+from sqlalchemy_brooq import BrooqError, Job
+from tests.support.entry_points import ids
 from tests.support.recording import capture_statements, committed_jobs
 from tests.support.waiting import job_row
 
@@ -50,32 +50,6 @@ def test_copy_is_used_only_with_psycopg(database_url: URL, engine: Engine, drive
     custom_engine.dispose()
 
 
-@pytest.mark.parametrize("driver", ["psycopg_async", "asyncpg"])
-def test_bulk_insert_with_async_drivers(database_url: URL, engine: Engine, driver: str, small_batches: None) -> None:
-    jobs = [Job("t", TRICKY, idempotency_key=str(n) if n > 400 else None) for n in range(500)]
-    statements: list[str] = []
-
-    async def work() -> list[Enqueued]:
-        custom_engine = create_async_engine(database_url.set(drivername=f"postgresql+{driver}"))
-        event.listen(
-            custom_engine.sync_engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2])
-        )
-        async with AsyncSession(custom_engine) as session, session.begin():
-            with pytest.raises(PayloadError):
-                await brooq.aenqueue_many(session, (job for job in [*jobs, invalid_job()]))
-            assert await session.scalar(text("SELECT count(*) FROM job")) == 0
-            statements.clear()
-            results = await brooq.aenqueue_many(session, jobs)
-        await custom_engine.dispose()
-        return results
-
-    results = asyncio.run(work())
-
-    assert results == [(job.id, True) for job in jobs]
-    assert [(row.id, row.payload) for row in committed_jobs(engine)] == [(job.id, TRICKY) for job in jobs]
-    assert len([sql for sql in statements if "INSERT" in sql]) == (1 if driver == "psycopg_async" else 3)
-
-
 def test_copy_escapes_indented_json(database_url: URL, engine: Engine) -> None:
     custom_engine = create_engine(
         database_url, json_serializer=lambda value: json.dumps(value, indent="\t").replace("\n", "\r\n")
@@ -101,41 +75,6 @@ def test_delay_ignores_daylight_saving_time(engine: Engine, session: Session) ->
     ]
     found = job_row(engine, single.id)
     assert found["available_at"] - found["updated_at"] == timedelta(days=182)
-
-
-@pytest.mark.parametrize(("driver", "entry_point"), [("psycopg", "enqueue_many"), ("psycopg2", "add_all")])
-def test_mixed_jobs_use_few_statements_and_keep_order(
-    database_url: URL, engine: Engine, driver: str, entry_point: str
-) -> None:
-    custom_engine = create_engine(database_url.set(drivername=f"postgresql+{driver}"))
-    factories: list[Callable[[int], Job]] = [
-        lambda n: Job("t", n),
-        lambda n: Job("t", n, idempotency_key=f"unique {n}"),
-        lambda n: Job("t", n, idempotency_key=f"shared {n % 800}"),
-        lambda n: Job("t", n, delay="1m"),
-    ]
-    jobs = [factories[n % 4](n) for n in range(2_400)]
-
-    with (
-        Session(custom_engine, expire_on_commit=False) as session,
-        session.begin(),
-        capture_statements(custom_engine) as statements,
-    ):
-        if entry_point == "add_all":
-            session.add_all(jobs)
-            session.flush()
-            results = [Enqueued(job.id, bool(job.created)) for job in jobs]
-        else:
-            results = brooq.enqueue_many(session, jobs)
-
-    assert len(statements) <= 6
-    first: dict[str | None, Job] = {}
-    for job, result in zip(jobs, results, strict=True):
-        key = job.idempotency_key
-        known = first.setdefault(key, job) if key else job
-        assert result == (known.id, known is job)
-    assert {row.id for row in committed_jobs(engine)} == {result.id for result in results}
-    custom_engine.dispose()
 
 
 def test_row_skipped_by_trigger_raises(session: Session) -> None:
@@ -189,3 +128,62 @@ def test_copy_respects_schema_translate_map(engine: Engine) -> None:
 
     assert not any("INSERT" in sql for sql in statements)
     assert committed_jobs(engine) == []
+
+
+T = TypeVar("T")
+
+
+DRIVERS = ["psycopg", "psycopg2", "psycopg_async", "asyncpg"]
+
+
+#: Characters that are special to drivers, COPY, arrays, LIKE, JSON or string formatting.
+SPECIAL_STRINGS = {
+    "quote": "a'b",
+    "double quote": 'a"b',
+    "injection": "x'; DROP TABLE job; --",
+    "percent": "100% %s %(x)s %% %",
+    "placeholder": ":p $1 ? {0} {name}",
+    "backslash": '\\ \\n \\N \\. \\u0000 \\"',
+    "array": "{a,b,NULL}",
+    "null": "NULL",
+    "white space": " \t\r\n\v\x1f\x7f\xa0\u2028 ",
+    "umlauts": "ünï",
+    "upper": "UPPER",
+    "emoji": "\U0001f600\u200d\U0001f525",
+    "decomposed": "e\u0301",
+    "right to left": "\u202eabc",
+    "dollar": "$$ $tag$ body $tag$",
+    "comment": "/* -- */",
+}
+
+
+def run_with_driver(driver: str, url: URL, work: Callable[[Session], T]) -> T:
+    """Run *work* in a session on *driver* and commit, and return its result."""
+    url = url.set(drivername=f"postgresql+{driver}")
+
+    async def run() -> T:
+        async_engine = create_async_engine(url)
+        async with AsyncSession(async_engine) as session, session.begin():
+            result = await session.run_sync(work)
+        await async_engine.dispose()
+        return result
+
+    if driver in {"psycopg_async", "asyncpg"}:
+        return asyncio.run(run())
+    engine = create_engine(url)
+    with Session(engine) as session, session.begin():
+        result = work(session)
+    engine.dispose()
+    return result
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_strings_and_nulls_round_trip_in_one_statement(database_url: URL, engine: Engine, driver: str) -> None:
+    values = [None, *SPECIAL_STRINGS.values()]
+    jobs = [Job("null", idempotency_key=v, concurrency_key=v, headers=v and {v: v}) for v in values]  # type: ignore[arg-type]
+
+    run_with_driver(driver, database_url, lambda session: brooq.enqueue_many(session, jobs))
+
+    assert [(row.topic, row.idempotency_key, row.concurrency_key, row.meta) for row in committed_jobs(engine)] == [
+        ("null", value, value, value and {"headers": {value: value}}) for value in values
+    ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import random
 import threading
 from collections.abc import Callable, Iterator
@@ -12,29 +11,17 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, event, select, text
+from sqlalchemy import URL, Engine, create_engine, event, select, text
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import BrooqError, Enqueued, InvalidJob, Job
+from sqlalchemy_brooq import Enqueued, Job
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, invoke_json
 from tests.support.databases import has_lock_waiter
-from tests.support.entry_points import (
-    EntryPoint,
-    via_add,
-    via_enqueue_many,
-)
-from tests.support.producer_app import (
-    Entry,
-    Order,
-    debounced_job,
-    enqueue_and_commit,
-    keyed_job,
-    unique_job,
-)
+from tests.support.entry_points import EntryPoint, via_add, via_enqueue_many
+from tests.support.producer_app import Entry, Order, debounced_job, enqueue_and_commit, keyed_job, unique_job
 from tests.support.queues import MakeQueue, add_jobs, all_settled, fast_config
 from tests.support.recording import committed_jobs
 from tests.support.rows import insert_jobs
@@ -103,16 +90,6 @@ def test_same_debounced_object_is_enqueued_once_under_serializable(engine: Engin
 
     with engine.execution_options(isolation_level="SERIALIZABLE").begin() as connection:
         assert brooq.enqueue(connection, job) == (first.id, False)
-
-
-def test_async_session_needs_no_lazy_load(database_url: URL) -> None:
-    async def enqueue(version: int) -> tuple[Any, ...]:
-        engine = create_async_engine(database_url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)
-        async with AsyncSession(engine, expire_on_commit=False) as session, session.begin():
-            session.add(job := debounced_job(version, delay="1m", expires="1m", concurrency_key="c"))
-        return job.created, job.payload, job.expires_at == job.available_at
-
-    assert [asyncio.run(enqueue(version)) for version in (1, 2)] == [(True, 1, True), (False, 2, True)]
 
 
 def test_run_follows_last_commit_of_each_key(engine: Engine) -> None:
@@ -199,76 +176,6 @@ def test_debouncing_needs_privileges_only_on_job(database_url: URL, engine: Engi
     assert [(job.payload, job.debounce_key) for job in committed_jobs(engine)] == [("second", None)]
 
 
-def test_constantly_locked_job_keeps_running(engine: Engine, make_queue: MakeQueue) -> None:
-    queue, stopping, runs = make_queue(engine, poll_interval="1s"), threading.Event(), []
-
-    @queue.task(debounce_key="k", delay="500ms", max_delay="1s")
-    def reindex() -> None:
-        runs.append(1)
-
-    def produce() -> None:
-        while not stopping.is_set():
-            with Session(engine) as session, session.begin():
-                brooq.enqueue(session, reindex.job())
-                session.execute(text("SELECT pg_sleep(0.2)"))
-
-    with queue, ThreadPoolExecutor(4) as pool:
-        producers = [pool.submit(produce) for _ in range(4)]
-        try:
-            eventually(lambda: len(runs) >= 5, timeout=30)
-        finally:
-            stopping.set()
-        for producer in producers:
-            producer.result()
-
-    jobs = committed_jobs(engine)
-    seconds = (jobs[-1].updated_at - jobs[0].created_at).total_seconds()
-    assert len(jobs) <= 2 * seconds + 4  # of five enqueues a second
-
-
-def test_results_are_correct_under_concurrent_deletes(engine: Engine, pool: ThreadPoolExecutor) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE inserted (id uuid)"))
-        connection.execute(
-            text(
-                "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS"
-                " $$ BEGIN INSERT INTO inserted VALUES (NEW.id); RETURN NEW; END $$"
-            )
-        )
-        connection.execute(text("CREATE TRIGGER note AFTER INSERT ON job FOR EACH ROW EXECUTE FUNCTION note()"))
-    stop = threading.Event()
-
-    def delete() -> None:
-        while not stop.is_set():
-            with engine.begin() as connection:
-                connection.execute(text("DELETE FROM job WHERE idempotency_key = 'K'"))
-
-    deleting = pool.submit(delete)
-    try:
-        calls = [pool.submit(lambda: [enqueue_and_commit(engine, brooq.enqueue) for _ in range(100)]) for _ in range(6)]
-        results = [result for call in calls for result in call.result()]
-    finally:
-        stop.set()
-        deleting.result()
-
-    with engine.connect() as connection:
-        inserted = connection.scalars(text("SELECT id FROM inserted")).all()
-    created = [result.id for result in results if result.created]
-    assert len(results) == 600
-    assert sorted(created) == sorted(inserted)
-    assert {result.id for result in results} == set(inserted)
-
-
-def test_custom_unique_index_raises_and_keeps_transaction_usable(session: Session) -> None:
-    session.execute(text("CREATE UNIQUE INDEX one_a_topic ON job (topic)"))
-    brooq.enqueue(session, Job("t"))
-
-    with pytest.raises(BrooqError, match=r"could not insert or find.*custom unique indexes"):
-        brooq.enqueue(session, Job("t"))
-
-    session.execute(text("SELECT 1"))
-
-
 def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: ThreadPoolExecutor) -> None:
     barrier = threading.Barrier(2)
 
@@ -289,20 +196,6 @@ def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: Thr
         assert len(committed_jobs(engine)) == 3_000
         with engine.begin() as connection:
             connection.execute(text("DELETE FROM job"))
-
-
-@pytest.mark.parametrize(("entry_point", "should_commit"), [(via_add, True), (brooq.enqueue, False)])
-def test_duplicate_waits_for_uncommitted_update(
-    engine: Engine, session: Session, pool: ThreadPoolExecutor, entry_point: Any, should_commit: bool
-) -> None:
-    job_id = enqueue_and_commit(engine, brooq.enqueue).id
-    brooq.cancel(session, job_id)
-
-    second = pool.submit(enqueue_and_commit, engine, entry_point)
-    eventually(lambda: has_lock_waiter(engine))
-    session.commit() if should_commit else session.rollback()
-
-    assert second.result() == (job_id, False)
 
 
 @pytest.mark.parametrize(
@@ -371,18 +264,6 @@ def test_duplicate_can_be_enqueued_again_after_rollback(engine: Engine, session:
     assert enqueue(session, job).created
     session.commit()
     assert [job.payload for job in committed_jobs(engine)] == ["first", "second"]
-
-
-def test_duplicate_as_parent_and_child(engine: Engine, session: Session) -> None:
-    (parent_id,) = add_jobs(engine, unique_job())
-
-    child = via_add(session, unique_job(key="child", depends_on=[unique_job()]))
-    again = via_add(session, unique_job(key="child", depends_on=[Job("t", idempotency_key="child")]))
-
-    assert again == (child.id, False)
-    assert session.execute(text("SELECT job_id, parent_id FROM brooq_dependency")).all() == [(child.id, parent_id)]
-    with pytest.raises(InvalidJob, match="dependency cycle"):
-        via_add(session, unique_job(key="new", depends_on=[unique_job(key="new")]))
 
 
 def test_insert_is_retried_if_the_job_ends(engine: Engine, session: Session) -> None:

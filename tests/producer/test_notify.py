@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, insert, text
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy import URL, Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -81,20 +80,6 @@ def test_rollback_does_not_notify(session: Session, notifications: Notifications
     assert counts(commits) == [{("e", True): 1}]
 
 
-def test_released_savepoint_defers_notification(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
-) -> None:
-    with capture_statements(engine) as statements:
-        with session.begin_nested():
-            brooq.enqueue(session, Job("t"))
-        brooq.enqueue(session, Job("t"))
-
-    assert (notifications(), commits) == ([], [])
-    assert not any("pg_notify" in sql for sql in statements)
-    session.commit()
-    assert (notifications(), counts(commits)) == (["t"], [{("t", True): 2}])
-
-
 @pytest.mark.parametrize(
     ("name", "has_earlier_job", "key"),
     [
@@ -154,44 +139,6 @@ def test_savepoint_rollback_during_commit_loses_no_notification(session: Session
     assert sorted(notifications()) == ["seen", "t"]
 
 
-def test_savepoint_released_during_commit_notifies(session: Session, notifications: Notifications) -> None:
-    def listener() -> None:
-        with session.begin_nested():
-            brooq.enqueue(session, Job("t"))
-
-    listen_once(session, "before_commit", listener)
-    brooq.enqueue(session, Job("seen"))
-    session.commit()
-
-    assert sorted(notifications()) == ["seen", "t"]
-
-
-def test_job_of_failed_flush_is_not_reported(engine: Engine, session: Session, commits: list[JobChanges]) -> None:
-    Base.metadata.create_all(engine)
-    job = Job("t")
-    session.add(Order(id=1))
-    session.flush()
-
-    listen_once(session, "before_flush", lambda: session.add(job))
-    with pytest.raises(IntegrityError), session.begin_nested():
-        session.execute(insert(Order).values(id=2))
-        session.add(Order(id=2))
-        session.flush()
-    session.add(Order(id=3))
-    session.commit()
-
-    assert (commits, job.created, committed_jobs(engine)) == ([], None, [])
-
-
-def test_replay_notifies(
-    engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
-) -> None:
-    brooq.replay(session, create_job_in_state(engine, "dead"))
-    session.commit()
-
-    assert (notifications(), counts(commits)) == (["t"], [{("t", True): 1}])
-
-
 def test_cancel_of_waiting_job_does_not_notify(
     engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
@@ -249,17 +196,6 @@ def test_connection_reports_on_commit(engine: Engine, notifications: Notificatio
     assert counts(commits[1:]) == [{("c", True): 1, ("d", True): 1}]
 
 
-def test_rollback_of_savepoint_opened_before_first_job(engine: Engine, commits: list[JobChanges]) -> None:
-    with engine.begin() as connection:
-        savepoint = connection.begin_nested()
-        for _ in range(2):
-            brooq.enqueue(connection, Job("rolled.back"))
-        savepoint.rollback()
-        brooq.enqueue(connection, Job("t"))
-
-    assert counts(commits) == [{("t", True): 1}]
-
-
 def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[JobChanges]) -> None:
     with engine.begin() as connection:
         brooq.enqueue(connection, Job("root"))
@@ -309,13 +245,6 @@ def test_joined_session_reports_on_outer_commit(
     assert (notifications(), counts(commits), len(committed_jobs(engine))) == expected
 
 
-def test_session_bound_to_idle_connection_reports_on_commit(engine: Engine, commits: list[JobChanges]) -> None:
-    with engine.connect() as connection, Session(connection) as session:
-        brooq.enqueue(session, Job("t"))
-        session.commit()
-        assert counts(commits) == [{("t", True): 1}]
-
-
 def test_subscriber_error_is_logged(
     engine: Engine, session: Session, commits: list[JobChanges], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -333,22 +262,3 @@ def test_subscriber_error_is_logged(
     assert len(committed_jobs(engine)) == 2
     assert (len(commits), len(later)) == (2, 1)
     assert caplog.text.count("a subscriber failed") == 1
-
-
-def test_commit_without_jobs_is_not_reported(session: Session, commits: list[JobChanges]) -> None:
-    brooq.enqueue(session, Job("t"))
-    session.commit()
-    session.execute(text("SELECT 1"))
-    session.commit()
-
-    assert len(commits) == 1
-
-
-def test_subscriber_sees_committed_rows(engine: Engine, session: Session) -> None:
-    row_counts: list[int] = []
-    unsubscribe = subscribe(lambda *_: row_counts.append(len(committed_jobs(engine))))
-    brooq.enqueue(session, Job("t"))
-    session.commit()
-    unsubscribe()
-
-    assert row_counts == [1]

@@ -16,12 +16,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
 from tests.support.catalogs import run_sql
-from tests.support.entry_points import (
-    EntryPoint,
-    open_transaction,
-    via_add,
-    via_enqueue_many,
-)
+from tests.support.entry_points import EntryPoint, open_transaction, via_add, via_enqueue_many
 from tests.support.producer_app import listen_once
 from tests.support.queues import MakeQueue
 from tests.support.recording import capture_notifications, committed_jobs
@@ -51,36 +46,6 @@ def test_session_notifies_after_commit(engine: Engine, kind: str, enqueue: Entry
         enqueue(session, Job("t"))
 
     assert has_written == [None]
-
-
-def test_queue_and_worker_notify_after_commit(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-
-    @queue.task
-    def last() -> None: ...
-
-    @queue.task
-    def batched() -> None:
-        brooq.current_claim().chain(last.job())
-
-    @queue.task(transactional=True)
-    def first(session: Session) -> None:
-        session.add(batched.job())
-
-    @queue.task(every="1s")
-    def tick() -> None: ...
-
-    def done_topics() -> list[str]:
-        return [job.topic for job in committed_jobs(engine) if job.state == "done"]
-
-    with record_notifying(engine) as has_written:
-        parent = queue.enqueue(first.job())
-        queue.enqueue(last.using(depends_on=[parent.id]).job())
-        with queue:
-            eventually(lambda: done_topics().count("last") == 2 and "tick" in done_topics())
-
-    assert len(has_written) >= 6
-    assert not any(has_written)
 
 
 def add_after_flush(session: Session) -> None:
@@ -177,3 +142,33 @@ def test_notification_leaves_no_timeout_in_a_test(engine: Engine, session: Sessi
     testing.drain(session, queue)
 
     assert session.scalar(text("SHOW lock_timeout")) == "0"
+
+
+def test_queue_and_worker_notify_after_commit(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+
+    @queue.task
+    def last() -> None: ...
+
+    @queue.task
+    def batched() -> None:
+        brooq.current_claim().chain(last.job())
+
+    @queue.task(transactional=True)
+    def first(session: Session) -> None:
+        session.add(batched.job())
+
+    @queue.task(every="1s")
+    def tick() -> None: ...
+
+    def done_topics() -> list[str]:
+        return [job.topic for job in committed_jobs(engine) if job.state == "done"]
+
+    with record_notifying(engine) as has_written:
+        parent = queue.enqueue(first.job())
+        queue.enqueue(last.using(depends_on=[parent.id]).job())
+        with queue:
+            eventually(lambda: done_topics().count("last") == 2 and "tick" in done_topics())
+
+    assert len(has_written) >= 6
+    assert not any(has_written)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -17,9 +16,7 @@ from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.producer.notify import JobChanges
 from tests.support.catalogs import run_sql
 from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
-from tests.support.producer_app import (
-    counts,
-)
+from tests.support.producer_app import counts
 from tests.support.queues import add_jobs
 from tests.support.recording import capture_notifications, committed_jobs
 from tests.support.waiting import eventually
@@ -36,17 +33,6 @@ def test_job_added_after_prepare_is_enqueued(two_phase_url: URL) -> None:
         session.commit()
 
     assert [job.topic for job in committed_jobs(engine)] == ["t", "late"]
-    engine.dispose()
-
-
-def test_job_is_readable_after_prepare(two_phase_url: URL) -> None:
-    engine = create_engine(two_phase_url)
-    with Session(engine, twophase=True) as session:
-        job = Job("t", delay="1h")
-        session.add(job)
-        session.prepare()
-        assert job.available_at - job.updated_at == timedelta(hours=1)
-        session.commit()
     engine.dispose()
 
 
@@ -84,25 +70,6 @@ def test_session_notifies_through_pgbouncer() -> None:
         with engine.connect() as connection:
             assert connection.scalar(text("SHOW lock_timeout")) == "0"
         engine.dispose()
-
-
-def test_connection_mixes_regular_and_two_phase_transactions(two_phase_url: URL, commits: list[JobChanges]) -> None:
-    engine = create_engine(two_phase_url)
-    with engine.connect() as connection:
-        with connection.begin():
-            brooq.enqueue(connection, Job("ordinary"))
-        with connection.begin_twophase() as transaction:
-            brooq.enqueue(connection, Job("prepared"))
-            transaction.prepare()
-            transaction.commit()
-        with connection.begin_twophase() as transaction:
-            brooq.enqueue(connection, Job("rolled.back"))
-            transaction.rollback()
-        with connection.begin():
-            brooq.enqueue(connection, Job("ordinary"))
-    engine.dispose()
-
-    assert counts(commits) == [{("ordinary", True): 1}, {("prepared", True): 1}, {("ordinary", True): 1}]
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])

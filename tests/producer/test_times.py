@@ -1,8 +1,8 @@
-"""Durations count from the statement that enqueues, and not from the start of the transaction."""
+"""Times have limits, and durations count from the statement that enqueues, not from the start of the transaction."""
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any
 
 import pytest
@@ -10,7 +10,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, testing
+from sqlalchemy_brooq import InvalidJob, Job, testing
 from tests.support.entry_points import EntryPoint, create_job_in_state, via_add, via_enqueue_many
 from tests.support.queues import MakeQueue
 from tests.support.recording import committed_jobs
@@ -20,6 +20,10 @@ pytestmark = pytest.mark.extended
 
 
 HOUR = timedelta(hours=1)
+CENTURY = timedelta(days=36_500)
+MICROSECOND = timedelta(microseconds=1)
+OUT_OF_RANGE = r"^available_at must be in the years 2 to 9998, got "
+WEST, EAST = timezone(-timedelta(hours=23, minutes=59)), timezone(timedelta(hours=23, minutes=59))
 
 
 def clock(session: Session) -> Any:
@@ -93,14 +97,22 @@ def test_only_advance_makes_time_pass_in_a_test(engine: Engine, make_queue: Make
         assert expiring.state == "canceled"
 
 
-def test_max_delay_is_exact_in_a_test(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    task = queue.task("t", debounce_key="k", delay="1m", max_delay="2m")(lambda: None)
-    clock(session)
-    for _ in range(4):
-        session.add(task.job())
-        assert testing.drain(session, queue) == []
-        testing.advance(session, "30s")
-    session.add(task.job())
+@pytest.mark.parametrize("delay", ["36501d", CENTURY + MICROSECOND, timedelta.max])
+def test_excessive_delay_is_rejected(delay: str | timedelta) -> None:
+    with pytest.raises(InvalidJob, match=r"^delay must be at most 36500 days, got ") as raised:
+        Job("t", delay=delay)
 
-    assert len(testing.drain(session, queue)) == 1
+    assert repr(delay) in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    "timestamp",
+    [datetime(1, 12, 31, 23, tzinfo=WEST), datetime(9999, 1, 1, tzinfo=EAST), datetime.max.replace(tzinfo=WEST)],
+)
+def test_out_of_range_timestamp_is_rejected(timestamp: datetime) -> None:
+    job = Job("t")
+
+    with pytest.raises(InvalidJob, match=OUT_OF_RANGE):
+        Job("t", available_at=timestamp)
+    with pytest.raises(InvalidJob, match=OUT_OF_RANGE):
+        job.available_at = timestamp

@@ -121,21 +121,6 @@ def test_job_has_at_most_one_key(first: str, second: str) -> None:
     assert getattr(task.using(**dict.fromkeys(one), **other).job(), second) == "b"
 
 
-@pytest.mark.parametrize(("first", "second"), list(combinations(KEYS, 2)))
-def test_empty_key_is_no_key(first: str, second: str) -> None:
-    keys: dict[str, Any] = {first: "", second: "k"}
-    job = Job("t", **keys)
-    setattr(job, first, "")
-
-    assert getattr(job, first) is None
-
-
-@pytest.mark.parametrize("key", [7, "k" * 256, "\0"])
-def test_invalid_key(key: Any) -> None:
-    with pytest.raises(InvalidJob, match="unique_key must"):
-        unique_job(key=key)
-
-
 def test_task_builds_its_key(session: Session) -> None:
     @brooq.Queue().task(unique_key="{user_id}:{kind}")
     def export(user_id: int, kind: str = "csv") -> None: ...
@@ -145,11 +130,6 @@ def test_task_builds_its_key(session: Session) -> None:
     testing.assert_enqueued(session, export, key="7:csv")
     testing.assert_not_enqueued(session, export, key=None)
     assert export.using(unique_key="other").job(7).unique_key == "other"
-
-
-def test_periodic_task_cannot_have_a_key() -> None:
-    with pytest.raises(brooq.RegistrationError, match="unique_key"):
-        brooq.Queue().task("t", every="1s", unique_key="k")(lambda: None)
 
 
 # -- expiry

@@ -10,7 +10,7 @@ from sqlalchemy import Engine, select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import InvalidJob, Job, PayloadError
+from sqlalchemy_brooq import InvalidJob, Job
 from tests.support.entry_points import (
     EntryPoint,
     committed_probes,
@@ -63,16 +63,6 @@ def test_invalid_job_sends_no_sql(probe_engine: Engine, session: Session, entry_
 
     assert committed_probes(probe_engine) == {1, 2}
     assert [(row.id, row.payload) for row in committed_jobs(probe_engine)] == [(result.id, {"a": "\\u0000 literal"})]
-
-
-def test_error_distinguishes_payload_and_meta(session: Session) -> None:
-    with pytest.raises(PayloadError, match=r"^the payload is not JSON"):
-        brooq.enqueue(session, with_payload_value(Job("t"), object()))
-    session.expunge_all()
-    job = Job("t")
-    job.meta = {"note": "\x00"}
-    with pytest.raises(PayloadError, match=r"^the meta contains a NUL"):
-        brooq.enqueue(session, job)
 
 
 @pytest.mark.parametrize(

@@ -18,15 +18,7 @@ from sqlalchemy_brooq.worker.services.dispatcher import ORPHAN_SEARCH_WINDOW
 from tests.protocol.changes import ChangeKind, Row
 from tests.protocol.clients import CANCELED, Blocker, EntryPoint, Operation, Spec, cancel_job, enqueue_jobs, lock_rows
 from tests.protocol.invariants import Invariants
-from tests.protocol.strategies import (
-    ALL,
-    COMMIT,
-    EXPIRING_LEASES,
-    PICK,
-    PICKS,
-    SPEC,
-    SPECS,
-)
+from tests.protocol.strategies import ALL, COMMIT, EXPIRING_LEASES, PICK, PICKS, SPEC, SPECS
 
 
 class ClientRules(Invariants):

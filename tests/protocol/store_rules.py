@@ -29,13 +29,7 @@ from tests.protocol.strategies import (
     WORKER,
     ClaimSource,
 )
-from tests.protocol.workers import (
-    MAX_REQUEUES,
-    RETENTION,
-    TOPICS,
-    SteppedWorker,
-    StoreClient,
-)
+from tests.protocol.workers import MAX_REQUEUES, RETENTION, TOPICS, SteppedWorker, StoreClient
 
 
 class StoreRules(ClientRules):

@@ -11,12 +11,7 @@ from hypothesis import strategies as st
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import Event, Progress
 from tests.protocol.faults import Fault
-from tests.protocol.workers import (
-    GUARDED,
-    REGULAR,
-    TOPICS,
-    Action,
-)
+from tests.protocol.workers import GUARDED, REGULAR, TOPICS, Action
 
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 OUTCOMES: Final = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 import pytest
 import sqlmodel
@@ -72,67 +72,6 @@ def test_worker_binds_queue_to_database_url(tmp_path: Path, engine: Engine, keyw
 
     assert (result.code, count_by_state(engine)) == (0, {"done": 1}), result.err
     assert "Traceback" not in result.err
-
-
-RECORD_ISOLATION_LEVEL = """
-    CREATE TABLE level (name text);
-    CREATE FUNCTION note_level() RETURNS trigger LANGUAGE plpgsql AS
-        $$ BEGIN INSERT INTO level VALUES (current_setting('transaction_isolation')); RETURN NEW; END $$;
-    CREATE TRIGGER note_level BEFORE INSERT ON job FOR EACH ROW EXECUTE FUNCTION note_level();
-"""
-
-
-@pytest.mark.parametrize(
-    ("driver", "default"),
-    [
-        ("psycopg", "read committed"),
-        ("psycopg", "serializable"),
-        ("psycopg2", "repeatable read"),
-        ("asyncpg", "serializable"),
-    ],
-)
-def test_enqueue_uses_read_committed_and_one_statement(
-    engine: Engine,
-    database_url: URL,
-    make_queue: MakeQueue,
-    monkeypatch: pytest.MonkeyPatch,
-    driver: str,
-    default: str,
-) -> None:
-    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)  # only the first job sends a notification
-    with engine.begin() as connection:
-        connection.execute(text(RECORD_ISOLATION_LEVEL))
-        connection.execute(
-            text(f"ALTER DATABASE {database_url.database} SET default_transaction_isolation = '{default}'")
-        )
-    url = database_url.set(drivername=f"postgresql+{driver}")
-    jobs = [brooq.Job("t", idempotency_key=key) for key in (None, "K", None, "K")]
-
-    async def enqueue_async() -> tuple[list[brooq.Enqueued], list[str]]:
-        producer_engine = create_async_engine(url)
-        queue = make_queue(producer_engine)
-        results = [await queue.aenqueue(jobs[0])]
-        with capture_statements(producer_engine.sync_engine) as statements:
-            results += [await queue.aenqueue(job) for job in jobs[1:]]
-        await producer_engine.dispose()
-        return results, statements
-
-    def enqueue() -> tuple[list[brooq.Enqueued], list[str]]:
-        producer_engine = create_engine(url)
-        queue = make_queue(producer_engine)
-        results = [queue.enqueue(jobs[0])]
-        with capture_statements(producer_engine) as statements:
-            results += [queue.enqueue(job) for job in jobs[1:]]
-        producer_engine.dispose()
-        return results, statements
-
-    results, statements = asyncio.run(enqueue_async()) if driver == "asyncpg" else enqueue()
-
-    assert [result.created for result in results] == [True, True, True, False]
-    assert results[3].id == results[1].id
-    assert len(statements) == 4  # three inserts and one lookup
-    with engine.connect() as connection:
-        assert set(connection.scalars(text("SELECT name FROM level"))) == {"read committed"}
 
 
 def declare_sync_producer(queue: brooq.Queue) -> brooq.Task[[], None]:
@@ -254,17 +193,6 @@ def test_application_session_class_is_used(engine: Engine, kind: str) -> None:
         assert job.result == 3
 
 
-def test_session_class_is_found_in_a_fastapi_dependency_alias(engine: Engine) -> None:
-    queue = brooq.Queue(engine)
-
-    @queue.task(transactional=True)
-    def query(session: Annotated[sqlmodel.Session, "Depends"]) -> None:
-        absolute(session, -3)
-
-    with testing.rolled_back(queue) as session:
-        assert testing.run_job(session, queue, query.job()).error is None
-
-
 def test_application_async_session_class_is_used(async_engine_url: URL) -> None:
     queue = brooq.Queue(create_async_engine(async_engine_url))
     task = queue.task(transactional=True)(aabsolute)
@@ -286,3 +214,64 @@ def test_config_applies_to_earlier_tasks_and_is_kept(engine: Engine, session: Se
     queue.bind(engine)
 
     assert testing.run_job(session, queue, task.job()).outcome == "dead"
+
+
+RECORD_ISOLATION_LEVEL = """
+    CREATE TABLE level (name text);
+    CREATE FUNCTION note_level() RETURNS trigger LANGUAGE plpgsql AS
+        $$ BEGIN INSERT INTO level VALUES (current_setting('transaction_isolation')); RETURN NEW; END $$;
+    CREATE TRIGGER note_level BEFORE INSERT ON job FOR EACH ROW EXECUTE FUNCTION note_level();
+"""
+
+
+@pytest.mark.parametrize(
+    ("driver", "default"),
+    [
+        ("psycopg", "read committed"),
+        ("psycopg", "serializable"),
+        ("psycopg2", "repeatable read"),
+        ("asyncpg", "serializable"),
+    ],
+)
+def test_enqueue_uses_read_committed_and_one_statement(
+    engine: Engine,
+    database_url: URL,
+    make_queue: MakeQueue,
+    monkeypatch: pytest.MonkeyPatch,
+    driver: str,
+    default: str,
+) -> None:
+    monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 600.0)  # only the first job sends a notification
+    with engine.begin() as connection:
+        connection.execute(text(RECORD_ISOLATION_LEVEL))
+        connection.execute(
+            text(f"ALTER DATABASE {database_url.database} SET default_transaction_isolation = '{default}'")
+        )
+    url = database_url.set(drivername=f"postgresql+{driver}")
+    jobs = [brooq.Job("t", idempotency_key=key) for key in (None, "K", None, "K")]
+
+    async def enqueue_async() -> tuple[list[brooq.Enqueued], list[str]]:
+        producer_engine = create_async_engine(url)
+        queue = make_queue(producer_engine)
+        results = [await queue.aenqueue(jobs[0])]
+        with capture_statements(producer_engine.sync_engine) as statements:
+            results += [await queue.aenqueue(job) for job in jobs[1:]]
+        await producer_engine.dispose()
+        return results, statements
+
+    def enqueue() -> tuple[list[brooq.Enqueued], list[str]]:
+        producer_engine = create_engine(url)
+        queue = make_queue(producer_engine)
+        results = [queue.enqueue(jobs[0])]
+        with capture_statements(producer_engine) as statements:
+            results += [queue.enqueue(job) for job in jobs[1:]]
+        producer_engine.dispose()
+        return results, statements
+
+    results, statements = asyncio.run(enqueue_async()) if driver == "asyncpg" else enqueue()
+
+    assert [result.created for result in results] == [True, True, True, False]
+    assert results[3].id == results[1].id
+    assert len(statements) == 4  # three inserts and one lookup
+    with engine.connect() as connection:
+        assert set(connection.scalars(text("SELECT name FROM level"))) == {"read committed"}

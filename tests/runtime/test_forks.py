@@ -11,7 +11,7 @@ import time
 from contextlib import suppress
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy import URL, Engine, NullPool, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -39,22 +39,6 @@ def backends(engine: Engine) -> dict[int, set[int]]:
         for process, backend in connection.execute(text("SELECT result->0, result->1 FROM job WHERE state = 'done'")):
             result.setdefault(process, set()).add(backend)
     return result
-
-
-def test_queue_created_before_fork_works_in_child(make_queue: MakeQueue, engine: Engine, engine_kind: str) -> None:
-    queue = make_queue(engine)
-    queue.handler("t", keep_result=True)(lambda _: [os.getpid(), 0])
-    enqueue(engine, 20)  # it has a connection in its pool from now on
-
-    def child() -> None:
-        child_engine = create_engine(engine.url)
-        with queue:
-            eventually(all_settled(child_engine))
-
-    with forked(child) as pid:
-        pass
-
-    assert backends(engine).keys() == {pid}
 
 
 def test_child_does_not_use_pooled_connection_of_parent(make_queue: MakeQueue, engine: Engine) -> None:

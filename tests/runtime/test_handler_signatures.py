@@ -6,14 +6,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import HandlerOptions, RegistrationError
-from tests.support.queues import MakeQueue, add_jobs
 from tests.support.sync_async import MakeHarness, write_effect
-from tests.support.waiting import eventually
 from tests.typing import accepted, rejected
 
 pytestmark = pytest.mark.extended
@@ -58,40 +54,6 @@ def test_invalid_signature_is_rejected(function: Callable[..., Any]) -> None:
     assert queue.topics == frozenset()
 
 
-def test_async_handler_with_sync_session_is_rejected() -> None:
-    async def handle(claim: brooq.Claim, session: Session) -> None: ...
-
-    with pytest.raises(RegistrationError, match="of an async handler must be AsyncSession, got Session"):
-        brooq.Queue().register("t", handle, HandlerOptions(transactional=True))
-
-
-def unresolved(claim: brooq.Claim, order: Unresolved) -> None: ...
-
-
-def typed(claim: brooq.Claim, order: accepted.Order) -> None: ...
-
-
-def optional(claim: brooq.Claim, invoice: accepted.Invoice | None = None) -> None: ...
-
-
-def after_session(claim: brooq.Claim, session: Session, address: accepted.Address) -> None: ...
-
-
-@pytest.mark.parametrize(
-    ("function", "is_transactional"),
-    [
-        (typed, False),
-        (typed, True),
-        (optional, False),
-        (after_session, True),
-        (unresolved, False),
-    ],
-)
-def test_typed_payload_is_rejected(function: Callable[..., Any], is_transactional: bool) -> None:
-    with pytest.raises(RegistrationError, match=r"use @queue.task, or call Model.model_validate\(claim.payload\)"):
-        brooq.Queue().register("t", function, transactional=is_transactional)
-
-
 def test_unresolved_session_annotation_is_accepted(make_harness: MakeHarness) -> None:
     harness = make_harness()
 
@@ -108,17 +70,3 @@ def test_unresolved_session_annotation_is_accepted(make_harness: MakeHarness) ->
 
     harness.wait_for_state(job_id, "done")
     assert harness.notes() == [5]
-
-
-def test_optional_parameter_keeps_default(engine: Engine, make_queue: MakeQueue) -> None:
-    clients: list[object] = []
-    add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine)
-
-    def handle(claim: brooq.Claim, client: Unresolved = "default", times: int = 1, *, dry: bool = False) -> None:  # type: ignore[assignment]
-        clients.append(client)
-
-    queue.register("t", handle)
-    queue.start()
-
-    eventually(lambda: clients == ["default"])

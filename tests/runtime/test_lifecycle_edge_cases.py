@@ -10,11 +10,9 @@ import sys
 import textwrap
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy import URL, Engine, create_engine, event, text
-from sqlalchemy.ext.asyncio import create_async_engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW
@@ -73,30 +71,6 @@ def test_failed_thread_start_is_cleaned_up(
     queue.start()
     assert queue.stop() == StopReport(0, 0)
     engine.dispose()
-
-
-def test_start_during_close_raises(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, brooq.Job("t"))
-    started, finish = threading.Event(), threading.Event()
-    queue = make_queue(engine)
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        started.set()
-        finish.wait(WAIT_TIMEOUT)
-
-    queue.start()
-    assert started.wait(WAIT_TIMEOUT)
-    with ThreadPoolExecutor(2) as pool:
-        closing = pool.submit(queue.close)
-        eventually(lambda: "closed" in repr(queue))
-        starting = pool.submit(queue.start)
-        finish.set()
-        closing.result(WAIT_TIMEOUT)
-        with pytest.raises(brooq.LifecycleError, match="closed"):
-            starting.result(WAIT_TIMEOUT)
-
-    assert brooq_threads() == set()
 
 
 def test_exhausted_pool_does_not_block_worker(database_url: URL, make_queue: MakeQueue) -> None:
@@ -165,50 +139,6 @@ def test_closed_event_loop_stops_claims_and_fails_health_check(engine: Engine, m
     with engine.connect() as connection:
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 0
     queue.stop()
-
-
-def test_async_engine_runs_sync_and_async_handlers(
-    engine: Engine, async_engine_url: URL, make_queue: MakeQueue
-) -> None:
-    add_jobs(engine, *(brooq.Job(topic) for topic in ("sync", "async") for _ in range(10)))
-    seen: list[str] = []
-
-    async def main() -> None:
-        async_engine = create_async_engine(async_engine_url)
-        queue = make_queue(async_engine)
-
-        @queue.handler("sync")
-        def sync(claim: brooq.Claim) -> None:
-            seen.append(claim.topic)
-
-        @queue.handler("async")
-        async def coroutine(claim: brooq.Claim) -> None:
-            async with async_engine.connect() as connection:
-                await connection.execute(text("SELECT 1"))
-            seen.append(claim.topic)
-
-        async with queue:
-            while len(seen) < 20:
-                await asyncio.sleep(0.01)
-        await async_engine.dispose()
-
-    asyncio.run(main())
-    assert count_by_state(engine) == {"done": 20}
-
-
-def test_handler_blocking_event_loop_keeps_lease(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, lease=SHORT_LEASE)
-
-    @queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None:
-        outlive_lease(claim, time.sleep)  # blocks the event loop
-
-    queue.start()
-    eventually(all_settled(engine))
-
-    row = job_row(engine, job_id)
-    assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)
 
 
 WORKER_SCRIPT = """

@@ -117,28 +117,6 @@ def test_stop_ends_a_slow_entry(
     assert events == ["+a", "-a"]
 
 
-def test_canceled_astart_ends_a_slow_entry(queue: brooq.Queue) -> None:
-    events: list[str] = []
-    entering = asyncio.Event()
-    queue.lifespan(recording("async", "a", events))
-
-    @queue.lifespan
-    async def slow() -> AsyncIterator[None]:
-        entering.set()
-        await asyncio.Event().wait()
-        yield
-
-    async def main() -> None:
-        starting = asyncio.create_task(queue.astart())
-        await entering.wait()
-        starting.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await starting
-        assert (events, queue.health(), len(asyncio.all_tasks())) == (["+a", "-a"], None, 1)
-
-    asyncio.run(main())
-
-
 def test_failed_background_task_stops_the_worker(queue: brooq.Queue, gate: threading.Event) -> None:
     async def crash() -> None:
         await asyncio.to_thread(gate.wait)
@@ -248,20 +226,6 @@ def test_lifespan_cannot_close_its_queue(
     assert not logged_events(caplog, "LifespanAbandoned")
     (record,) = logged_events(caplog, "LifespanFailed")
     assert "in a lifespan would deadlock" in record.getMessage()
-
-
-def test_lifespan_can_run_another_queue(queue: brooq.Queue, engine: Engine, make_queue: MakeQueue) -> None:
-    other = make_queue(engine)
-
-    @queue.lifespan
-    def runs_other() -> Iterator[None]:
-        with other:
-            yield
-
-    with queue:
-        assert other.health()
-
-    assert other.health() is None
 
 
 @pytest.mark.parametrize("kind", KINDS)

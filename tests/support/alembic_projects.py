@@ -31,7 +31,6 @@ NEXT: Final = f"brooq{len(REVISIONS) + 1:04}"
 """The name of a simulated future revision."""
 LIBRARY_LOCATIONS: Final = tuple(sorted(set(map(version_location, REVISIONS))))
 PROJECT_LOCATION: Final = "%(here)s/alembic/versions"
-BOTH_TARGETS: Final = "[brooq.metadata, Base.metadata]"
 HAS_PLUGINS: Final = find_spec("alembic.runtime.plugins") is not None
 PLUGIN: Final = "alembic.autogenerate.brooq"
 PLUGIN_DISABLED: Final = {"autogenerate_plugins": ["alembic.autogenerate.*", f"~{PLUGIN}"]}
@@ -146,9 +145,6 @@ class Project:
 
     def write(self, file: str, text: str) -> None:
         (self.directory / file).write_text(text)
-
-    def append(self, file: str, text: str) -> None:
-        self.write(file, (self.directory / file).read_text() + text)
 
     def _substitute(self, file: str, pattern: str, replacement: str) -> None:
         text, count = re.subn(pattern, replacement, (self.directory / file).read_text(), flags=re.MULTILINE)

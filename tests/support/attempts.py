@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import pytest
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.sync_async import LEVELS, QueueHarness, write_effect
+from tests.support.sync_async import QueueHarness, write_effect
 
 SINGLE_ATTEMPT: dict[str, Any] = {"workers": 1, "backoff_base": "1h", "backoff_max": "1h"}
-ordinary_and_transactional = pytest.mark.parametrize("transactional", [False, True])
-isolation_levels = pytest.mark.parametrize("level", LEVELS)
 
 
 def register(

@@ -61,12 +61,6 @@ def wait_for_result(engine: Engine, job_id: UUID) -> object:
     return job_row(engine, job_id)["result"]
 
 
-def start_hung_job(engine: Engine, shop: Path) -> None:
-    """Enqueue a job that ignores interruption, and wait until its handler is running."""
-    insert_job(engine, "nap")
-    eventually((shop / "napping").exists, message="the handler did not start")
-
-
 def write_app(directory: Path, source: str) -> None:
     """Write *source* as the module ``shop``."""
     (directory / "shop.py").write_text(source)

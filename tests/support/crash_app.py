@@ -10,9 +10,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.testing import (
-    enqueued,
-)
+from sqlalchemy_brooq.testing import enqueued
 
 TABLES = """
     CREATE TABLE orders (id serial PRIMARY KEY, times int NOT NULL DEFAULT 0, changed_at timestamptz);

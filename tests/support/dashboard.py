@@ -16,11 +16,7 @@ from sqlalchemy import Engine
 from werkzeug.test import TestResponse
 
 from tests.support.rows import insert_jobs
-from tests.support.web import (
-    TOKEN,
-    ApiClient,
-    make_client,
-)
+from tests.support.web import TOKEN, ApiClient, make_client
 
 LOCAL_HEADERS = {"Host": "localhost:8091"}
 

@@ -33,7 +33,6 @@ def via_enqueue_many(session: Any, job: Job) -> Enqueued:
 ENTRY_POINTS = [brooq.enqueue, via_enqueue_many]
 """The entry points that also accept a ``Connection``."""
 SESSION_ENTRY_POINTS = [via_add, *ENTRY_POINTS]
-TRANSACTION_KINDS = ["session", "savepoint", "scoped_session", "connection", "autocommit", "host"]
 
 
 @contextmanager

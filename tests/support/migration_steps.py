@@ -14,12 +14,7 @@ from sqlalchemy import Engine, MetaData, text
 
 from sqlalchemy_brooq.cli.database import migrate_command
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.alembic_chains import (
-    CONVENTION,
-    EMPTY,
-    MERGE,
-    Chain,
-)
+from tests.support.alembic_chains import CONVENTION, EMPTY, MERGE, Chain
 from tests.support.alembic_projects import HAS_PLUGINS, NEWEST
 from tests.support.catalogs import catalog, list_objects
 from tests.support.commands import invoke

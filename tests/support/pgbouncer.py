@@ -37,7 +37,7 @@ unix_socket_dir =
 auth_type = any
 pool_mode = transaction
 default_pool_size = {sessions}
-max_client_conn = {clients}
+max_client_conn = 200
 logfile = {home}/pgbouncer.log
 ignore_startup_parameters = extra_float_digits
 """
@@ -83,7 +83,7 @@ def _with_values(statement: str, values: str | None) -> str:
 
 
 @contextmanager
-def pgbouncer(*, sessions: int = POOL_SIZE, clients: int = 200, log_statements: bool = True) -> Iterator[PooledServer]:
+def pgbouncer(*, sessions: int = POOL_SIZE, log_statements: bool = True) -> Iterator[PooledServer]:
     """Start a server and a pooler in front of it."""
     assert EXECUTABLE is not None
     settings = {"log_statement": "all" if log_statements else "none", "log_line_prefix": "> ", "max_connections": "50"}
@@ -91,7 +91,7 @@ def pgbouncer(*, sessions: int = POOL_SIZE, clients: int = 200, log_statements: 
         port = free_port()
         home = server.directory / "pooler"
         home.mkdir()
-        ini = _SETTINGS.format(directory=server.directory, port=port, sessions=sessions, clients=clients, home=home)
+        ini = _SETTINGS.format(directory=server.directory, port=port, sessions=sessions, home=home)
         (home / "ini").write_text(ini)
         for path in (home / "ini", home):
             chown_to_server_user(path)

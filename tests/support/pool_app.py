@@ -61,9 +61,6 @@ def freeze():
 def crash():
     time.sleep(0.1)
     os.kill(os.getpid(), 9)
-
-other = brooq.Queue(queue._state.database.engine, brooq.Config(shutdown_grace="8s"))
-other.task("other.wait")(wait.__wrapped__)
 """
 
 

@@ -19,7 +19,6 @@ if TYPE_CHECKING:  # imported lazily, because every test run loads this module
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 SPAN = "b7ad6b7169203331"
-TRACEPARENT = f"00-{TRACE}-{SPAN}-01"
 
 
 @pytest.fixture

@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
 from sqlalchemy import URL, Connection, Engine, select, text
-from sqlalchemy.ext.asyncio import (
-    AsyncEngine,
-    AsyncSession,
-)
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.testing import (
-    AttemptRecord,
-)
+from sqlalchemy_brooq.testing import AttemptRecord
 
 
 class Base(DeclarativeBase):
@@ -36,11 +30,6 @@ class Order(Base):
 @pytest.fixture
 def orders_table(engine: Engine) -> None:
     Base.metadata.create_all(engine)
-
-
-@dataclass
-class NewOrder:
-    note: str
 
 
 def orders(session: Session | Connection) -> list[str]:

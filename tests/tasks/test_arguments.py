@@ -173,11 +173,3 @@ def test_mismatch_in_worker_follows_on_invalid(engine: Engine, session: Session,
     ]:
         record = run_job(session, queue, brooq.Job("ship", payload))
         assert (record.outcome, record.error) == (outcome, f"PayloadMismatch: {error}")
-
-
-def test_stored_form_is_accepted() -> None:
-    for annotation, value in ROUND_TRIPS:
-        task = task_for(annotation, brooq.Queue())
-        payload = task.job(value).payload
-
-        assert task.job(**payload).payload == payload

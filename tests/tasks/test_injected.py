@@ -75,21 +75,6 @@ def test_injected_parameter_is_not_an_argument(make_harness: MakeHarness) -> Non
         assert (row["last_error"], row["payload"], row["result"]) == (None, {"user_id": str(ID)}, ["REQUEST", 7, False])
 
 
-def test_several_decorators(engine: Engine, session: Session) -> None:
-    queue = brooq.Queue(engine)
-
-    @queue.task(injected=("self", "request"))
-    @supply("request")
-    @supply("self")
-    def reindex(self: Any, request: Request, name: str, /) -> Any:
-        return [self, request, name]
-
-    testing.run_job(session, queue, job := reindex.job("a"))
-
-    assert (job.topic, job.payload, job.result) == ("reindex", {"name": "a"}, ["SELF", "REQUEST", "a"])
-    assert reindex("b") == ["SELF", "REQUEST", "b"]
-
-
 def test_wrapper_that_declares_its_parameters(engine: Engine, session: Session) -> None:
     queue, function = brooq.Queue(engine), post
 

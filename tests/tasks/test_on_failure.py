@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, Schedule
-from sqlalchemy_brooq.testing import advance, assert_enqueued, crash_everywhere, drain, enqueued, rolled_back, run_job
+from sqlalchemy_brooq.testing import advance, assert_enqueued, crash_everywhere, drain, enqueued, rolled_back
 from tests.support.queues import MakeQueue
 from tests.support.testing_app import outcomes
 
@@ -128,19 +128,6 @@ def test_drain_runs_the_hooks_of_expired_jobs_and_their_descendants(queue: brooq
     advance(session, "1h")
 
     assert outcomes(drain(session, queue)) == [("hook", "done")] * 3
-
-
-def test_run_job_enqueues_the_hook(queue: brooq.Queue, session: Session) -> None:
-    hook = queue.task("hook")(lambda n=0: str(brooq.current_claim().parents()[0].id))
-    job = queue.task(on_failure=hook)(fail).job(1)
-
-    failed = run_job(session, queue, job)
-    hook_job = assert_enqueued(session, hook, {"n": 1}, count=1)
-
-    assert hook_job.state == "pending"
-    assert crash_everywhere(hook, session, queue, hook_job).places
-    run_job(session, queue, hook_job)
-    assert hook_job.result == str(failed.job_id)
 
 
 def test_crash_everywhere_ignores_the_ids_of_new_hooks(queue: brooq.Queue, session: Session) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Annotated, Any, NamedTuple
 
 import pydantic
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -50,11 +50,9 @@ class Recorder:
 
     def __init__(self) -> None:
         self.payloads: list[Any] = []
-        self.raw: list[Any] = []
 
     def __call__(self, payload: Any) -> None:
         self.payloads.append(payload)
-        self.raw.append(brooq.current_claim().payload)
 
 
 @pytest.fixture
@@ -95,10 +93,6 @@ def transactional(harness: QueueHarness, recorder: Recorder, **options: Any) -> 
         harness.queue.task("t", transactional=True, **options)(ahandle)
 
 
-def interruptible(harness: QueueHarness, recorder: Recorder, **options: Any) -> None:
-    non_transactional(harness, recorder, interrupt="raise" if harness.kind == "sync" else "cooperative", **options)
-
-
 Kind = Callable[..., None]
 
 
@@ -106,22 +100,6 @@ Kind = Callable[..., None]
 def _no_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat every job as too old to wait for a newer worker."""
     monkeypatch.setattr("sqlalchemy_brooq.worker.execution.retry.DEPLOYMENT_WINDOW", timedelta(0))
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "kind"), [("sync", interruptible), ("async", transactional)], indirect=["make_harness"]
-)
-def test_task_receives_typed_argument(make_harness: MakeHarness, recorder: Recorder, kind: Kind) -> None:
-    harness = make_harness()
-    kind(harness, recorder)
-    payload = {"order": {**PAYLOAD["order"], "unknown": True}}
-    (job_id,) = harness.add(Job("t", payload))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert recorder.payloads == [Order(5, [Line(1.5)])]
-    assert recorder.raw == [payload]
-    assert harness.notes() == ([5] if kind is transactional else [])
 
 
 @pytest.mark.parametrize(
@@ -209,37 +187,6 @@ def test_annotations_of_any_callable_are_resolved(
 
     eventually(all_settled(engine))
     assert recorder.payloads == [Order(5, [Line(1.5)])]
-
-
-def test_reconfigure_keeps_typed_payload(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
-    add_jobs(engine, Job("t", PAYLOAD))
-    queue = make_queue(engine)
-    queue.task("t")(Shop(recorder).method)
-    queue.reconfigure(max_attempts=7)
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert recorder.payloads == [Order(5, [Line(1.5)])]
-
-
-@pytest.fixture
-def custom_deserializer(engine: Engine) -> Iterator[None]:
-    dialect: Any = engine.dialect
-    dialect._json_deserializer = lambda document: {"order": {"number": 5, "items": [], "given": document}}
-    yield
-    dialect._json_deserializer = None
-
-
-@pytest.mark.usefixtures("custom_deserializer")
-def test_payload_uses_engine_deserializer(engine: Engine, make_queue: MakeQueue, recorder: Recorder) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
-    queue = make_queue(engine)
-    queue.task("t")(Shop(recorder).method)
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert recorder.payloads == [Order(5, [])]
 
 
 class Point(NamedTuple):

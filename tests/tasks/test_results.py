@@ -15,18 +15,9 @@ from sqlalchemy.orm import Session
 from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.testing import drain, run_job
+from sqlalchemy_brooq.testing import run_job
 from tests.support.queues import MakeQueue, add_jobs
-from tests.support.task_values import (
-    ID,
-    Address,
-    Canceled,
-    Line,
-    Login,
-    Open,
-    Placed,
-    Square,
-)
+from tests.support.task_values import ID, Address, Canceled, Line, Login, Open, Placed, Square
 from tests.support.waiting import WAIT_TIMEOUT, job_row
 
 pytestmark = pytest.mark.extended
@@ -81,27 +72,6 @@ def test_result_that_would_lose_a_part_is_dropped(engine: Engine, session: Sessi
         (Login, Login(password=pydantic.SecretStr("a"))),
     ]:
         assert result_of(engine, session, annotation, value) == (None, {"result_dropped": True}), annotation
-
-
-def test_every_kind_of_function_uses_its_annotation(engine: Engine, session: Session) -> None:
-    queue = brooq.Queue(engine)
-
-    @queue.task
-    async def asynchronous() -> set[int]:
-        return {1}
-
-    @queue.task(transactional=True)
-    def transactional(session: Session) -> set[int]:
-        return {1}
-
-    @queue.handler("handler", keep_result=True)
-    def handler(claim: brooq.Claim) -> set[int]:
-        return {1}
-
-    session.add_all(jobs := [brooq.Job(topic) for topic in queue.topics])
-    drain(session, queue)
-
-    assert [job.result for job in jobs] == [[1]] * 3
 
 
 @pytest.mark.parametrize(

@@ -24,9 +24,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import run_job
-from tests.support.task_values import (
-    Color,
-)
+from tests.support.task_values import Color
 
 pytestmark = pytest.mark.extended
 

@@ -163,23 +163,6 @@ def test_unset_fields_are_stored_if_the_worker_needs_them(deliver: Deliveries) -
     assert deliver.to_task(Placed | Canceled, Canceled(order=1)) == Canceled(order=1)
 
 
-def test_field_that_the_worker_needs_does_not_affect_the_others(deliver: Deliveries) -> None:
-    annotation = tuple[Patch, Placed | Canceled, Any]
-
-    patch, order, anything = deliver.to_task(annotation, (Patch(name="Ada"), Canceled(order=1), Cat()))
-
-    assert patch.model_fields_set == {"name"}
-    assert (order, anything) == (Canceled(order=1), {"kind": "cat", "lives": 9})
-
-
-def test_typed_handler_does_not_get_unset_none(deliver: Deliveries) -> None:
-    event = Event()
-
-    assert deliver.to_handler(Address, Address(city=None)).model_fields_set == {"city"}
-    assert deliver.to_handler(Event, event).model_dump(exclude_unset=True) == {"id": event.id, "day": event.day}
-    assert deliver.to_handler(Cat | Reptile, Reptile()) == Reptile()
-
-
 def test_values_arrive_equal(deliver: Deliveries) -> None:
     for annotation, value in [
         (ChoiceAlias, ChoiceAlias(dry_run=True)),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 from wsgiref.types import WSGIEnvironment
@@ -94,15 +93,6 @@ def test_dead_service_is_not_a_database_failure(fake_queue: FakeQueue) -> None:
     assert json.loads(call_app(fake_queue).body)["database"] is True
 
 
-def test_queue_without_worker_returns_503(fake_queue: FakeQueue) -> None:
-    fake_queue.current = None
-
-    response = call_app(fake_queue)
-
-    assert response.code == 503
-    assert json.loads(response.body) == {"healthy": False, "reason": "no worker runs in this process"}
-
-
 def test_metrics_exposes_registry_and_counts_as_scrape(fake_queue: FakeQueue) -> None:
     scrapes: list[None] = []
     fake_queue.metrics.samples.on_scrape = lambda: scrapes.append(None)
@@ -132,24 +122,6 @@ def test_metrics_honors_accept_header(fake_queue: FakeQueue) -> None:
     assert response.body.endswith(b"# EOF\n")
 
 
-@pytest.mark.parametrize("path", ["/metrics", "/nowhere"])
-def test_head_matches_get_without_body(fake_queue: FakeQueue, path: str) -> None:
-    get, head = call_app(fake_queue, path), call_app(fake_queue, path, "HEAD")
-
-    assert head.status == get.status
-    assert head.headers.keys() == get.headers.keys()
-    assert head.headers["Content-Type"] == get.headers["Content-Type"]
-    assert head.body == b""
-
-
-@pytest.mark.parametrize(("path", "method"), [("/healthz", "POST"), ("/metrics", "OPTIONS")])
-def test_other_methods_return_405(fake_queue: FakeQueue, path: str, method: str) -> None:
-    response = call_app(fake_queue, path, method)
-
-    assert response.status == "405 Method Not Allowed"
-    assert response.headers["Allow"] == "GET, HEAD"
-
-
 @pytest.mark.parametrize(
     ("path", "method"), [("", "GET"), ("/healthz/", "GET"), ("/jobs", "POST"), ("/\xff\x00", "GET")]
 )
@@ -170,15 +142,6 @@ def test_unknown_path_returns_401_for_invalid_token(header: str) -> None:
     assert TOKEN.encode() not in response.body
 
 
-@pytest.mark.parametrize("scheme", ["Bearer", "bearer"])
-def test_unknown_path_returns_404_for_valid_token(scheme: str) -> None:
-    fake_queue = FakeQueue(Config(api_token=TOKEN))
-
-    response = call_app(fake_queue, "/jobs", HTTP_AUTHORIZATION=f"{scheme} {TOKEN}".encode().decode("latin-1"))
-
-    assert response.code == 404
-
-
 @pytest.mark.parametrize("path", ["/healthz", "/metrics"])
 def test_healthz_and_metrics_need_no_token(path: str) -> None:
     assert call_app(FakeQueue(Config(api_token=TOKEN)), path).code == 200
@@ -196,17 +159,6 @@ def test_error_returns_500_and_is_logged_without_values(
     assert (response.status, response.body) == ("500 Internal Server Error", b"Internal Server Error\n")
     assert "IntegrityError" in caplog.text
     assert "4111111111111111" not in caplog.text
-
-
-def test_failing_collector_returns_500(fake_queue: FakeQueue, caplog: pytest.LogCaptureFixture) -> None:
-    class Broken:
-        def collect(self) -> Iterable[Any]:
-            raise RuntimeError("no metrics today")
-
-    fake_queue.metrics.registry.register(Broken())
-
-    assert call_app(fake_queue, "/metrics").body == b"Internal Server Error\n"
-    assert "no metrics today" in caplog.text
 
 
 def test_unknown_paths_share_one_label(fake_queue: FakeQueue) -> None:

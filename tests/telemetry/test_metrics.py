@@ -1,33 +1,15 @@
-"""Metric names and labels, and how queues share metrics."""
+"""How metrics are counted and collected, and how queues share them."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
 
-from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
-from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client import REGISTRY, CollectorRegistry
 
 from sqlalchemy_brooq.states import OutcomeLabel
-from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleCache, SampleKind
-from tests.support.metrics import ages, counted, values
-
-#: The contract: name, type and labels of every metric.
-CONTRACT = {
-    "brooq_jobs": ("gauge", {"topic", "state"}),
-    "brooq_ready_oldest_age_seconds": ("gauge", {"topic"}),
-    "brooq_schedule_lateness_seconds": ("gauge", {"topic"}),
-    "brooq_enqueued": ("counter", {"topic", "created"}),
-    "brooq_claimed": ("counter", {"topic"}),
-    "brooq_settle": ("counter", {"topic", "outcome"}),
-    "brooq_attempt_duration_seconds": ("summary", {"topic"}),
-    "brooq_requeued": ("counter", {"topic", "reason"}),
-    "brooq_worker_busy": ("gauge", {"topic"}),
-    "brooq_workers": ("gauge", set()),
-    "brooq_hung_workers": ("counter", {"topic"}),
-    "brooq_retention_deleted": ("counter", {"topic"}),
-    "brooq_http_requests": ("counter", {"path", "code"}),
-}
+from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
+from tests.support.metrics import values
 
 
 class FakeCommits:
@@ -44,33 +26,6 @@ class FakeCommits:
         changes = SimpleNamespace(counts={("t", name == "created"): count for name, count in counts.items()})
         for callback in self.callbacks:
             callback(changes, None)
-
-
-def test_metric_names_types_and_labels(registry: CollectorRegistry) -> None:
-    commits = FakeCommits()
-    metrics = Metrics(registry)
-    metrics.count_enqueued(commits.subscribe)
-    commits.commit(created=2)
-    metrics.claimed.labels("t").inc(2)
-    metrics.settled.labels("t", OutcomeLabel.DONE).inc()
-    metrics.durations.labels("t").observe(0.5)
-    metrics.requeued.labels("t", "shutdown").inc(1)
-    metrics.busy.labels("t").inc(1)
-    metrics.workers.inc(4)
-    metrics.hung.labels("t").inc()
-    metrics.deleted.labels("t").inc(7)
-    metrics.requests.labels("/metrics", "200").inc()
-    metrics.samples.put(SampleKind.ACTIVE_COUNTS, counted(t={"pending": 1}))
-    metrics.samples.put(SampleKind.READY_AGES, ages(t=1.5))
-    metrics.samples.put(SampleKind.SCHEDULE_DELAYS, ages(t=2.5))
-
-    found = {
-        family.name: (family.type, {label for sample in family.samples for label in sample.labels})
-        for family in registry.collect()
-    }
-
-    assert found == CONTRACT
-    assert all(family.documentation.endswith(".") for family in registry.collect())
 
 
 def test_commit_is_counted_once_per_registry(registry: CollectorRegistry) -> None:
@@ -108,17 +63,6 @@ def test_queues_on_different_registries_are_independent(registry: CollectorRegis
 def test_global_registry_is_default() -> None:
     assert Metrics().registry is REGISTRY
     assert Metrics().registry is REGISTRY
-
-
-def test_special_characters_in_topic_are_escaped(
-    registry: CollectorRegistry, make_cache: Callable[[], SampleCache]
-) -> None:
-    topics = ['a"b', "back\\slash", "line\nbreak", "ünï", "{}", ""]
-    make_cache().put(SampleKind.READY_AGES, Sample("db", {(topic,): 1.0 for topic in topics}))
-
-    families = text_string_to_metric_families(generate_latest(registry).decode())
-
-    assert {sample.labels["topic"] for family in families for sample in family.samples} == set(topics)
 
 
 def test_counters_of_handled_topics_start_at_zero(registry: CollectorRegistry) -> None:

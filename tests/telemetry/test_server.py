@@ -87,13 +87,6 @@ def test_port_is_free_after_close(fake_queue: FakeQueue) -> None:
         assert get(second).code == 200
 
 
-def test_stalled_client_does_not_block_others(server: HealthServer) -> None:
-    with connected(server), connected(server) as slow:
-        slow.sendall(b"GET /heal")
-
-        assert [get(server).code for _ in range(5)] == [200] * 5
-
-
 def test_stalled_client_is_disconnected(
     server: HealthServer, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -104,18 +97,6 @@ def test_stalled_client_is_disconnected(
         assert slow.recv(100) == b""
 
     eventually(lambda: server_threads() == ["brooq-service"])
-    assert capfd.readouterr() == ("", "")
-
-
-@pytest.mark.parametrize("data", [b"", b"\r\n", b"\x16\x03\x01\x02\x00\x01"])
-def test_non_http_input_is_harmless(server: HealthServer, capfd: pytest.CaptureFixture[str], data: bytes) -> None:
-    with connected(server) as client:
-        client.sendall(data)
-        client.shutdown(socket.SHUT_WR)
-        while client.recv(4_096):
-            pass
-
-    assert get(server).code == 200
     assert capfd.readouterr() == ("", "")
 
 

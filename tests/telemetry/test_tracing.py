@@ -6,10 +6,7 @@ import sys
 
 import pytest
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from opentelemetry.trace import (
-    StatusCode,
-    get_current_span,
-)
+from opentelemetry.trace import StatusCode, get_current_span
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq

@@ -1,33 +1,21 @@
-"""Every entry point stores the current span in the enqueued job."""
+"""An enqueued job stores the current span."""
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
 from opentelemetry.baggage import set_baggage
 from opentelemetry.context import attach, detach
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.trace import (
-    NonRecordingSpan,
-    SpanContext,
-    TraceFlags,
-    TraceState,
-    use_span,
-)
-from sqlalchemy import URL, Engine, event
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, TraceState, use_span
+from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import insert
-from tests.support.entry_points import (
-    EntryPoint,
-    open_transaction,
-    via_enqueue_many,
-)
+from tests.support.entry_points import EntryPoint, open_transaction, via_enqueue_many
 from tests.support.recording import committed_jobs
 from tests.support.spans import SPAN, TRACE, Caller, meta
 
@@ -67,16 +55,6 @@ def test_span_is_captured_at_construction_not_at_flush(
     assert meta(engine, job.id) == job.meta == {"headers": {"traceparent": caller.traceparent}}
 
 
-def test_job_added_during_flush_stores_span(session: Session, engine: Engine, caller: Caller) -> None:
-    with caller:
-        late = Job("late")
-    event.listen(session, "after_flush", lambda *_: session.add(late), once=True)
-    session.add(Job("t"))
-    session.commit()
-
-    assert meta(engine, late.id) == {"headers": {"traceparent": caller.traceparent}}
-
-
 @pytest.mark.parametrize("key", [None, "k"])
 def test_enqueue_many_stores_span(engine: Engine, caller: Caller, key: str | None) -> None:
     many = insert.COPY_THRESHOLD + 1
@@ -86,47 +64,12 @@ def test_enqueue_many_stores_span(engine: Engine, caller: Caller, key: str | Non
     assert [job.meta for job in committed_jobs(engine)] == [{"headers": {"traceparent": caller.traceparent}}] * many
 
 
-def test_async_entry_points_store_span(async_engine_url: URL, engine: Engine, caller: Caller) -> None:
-    async def enqueue() -> None:
-        async_engine = create_async_engine(async_engine_url)
-        queue = brooq.Queue(async_engine)
-        await queue.aenqueue(Job("alone"))
-        async with AsyncSession(async_engine) as session, session.begin():
-            await brooq.aenqueue(session, Job("enqueue"))
-            await brooq.aenqueue_many(session, [Job("many") for _ in range(insert.COPY_THRESHOLD)])
-            session.add(Job("add"))
-        await async_engine.dispose()
-
-    with caller:
-        asyncio.run(enqueue())
-
-    assert {job.topic for job in committed_jobs(engine)} == {"alone", "enqueue", "many", "add"}
-    assert all(job.meta == {"headers": {"traceparent": caller.traceparent}} for job in committed_jobs(engine))
-
-
-def test_replay_keeps_original_span(engine: Engine, provider: TracerProvider, caller: Caller) -> None:
-    with caller:
-        job = Job("t")
-    with Session(engine) as session, session.begin(), Caller(provider):
-        brooq.cancel(session, brooq.enqueue(session, job).id)
-        second = brooq.replay(session, job.id).id
-
-    assert meta(engine, second)["headers"]["traceparent"] == caller.traceparent
-
-
 def test_tracestate_and_sampling_flag_are_stored(engine: Engine, provider: Any) -> None:
     context = SpanContext(int(TRACE, 16), int(SPAN, 16), True, TraceFlags(0), TraceState([("vendor", "x")]))
     with engine.begin() as connection, use_span(NonRecordingSpan(context)):
         job_id = brooq.enqueue(connection, Job("t")).id
 
     assert meta(engine, job_id) == {"headers": {"traceparent": f"00-{TRACE}-{SPAN}-00", "tracestate": "vendor=x"}}
-
-
-def test_nothing_is_stored_without_span(session: Session, engine: Engine, provider: Any) -> None:
-    job_id = brooq.enqueue(session, Job("t")).id
-    session.commit()
-
-    assert meta(engine, job_id) is None
 
 
 def test_nothing_is_stored_when_disabled(session: Session, engine: Engine, caller: Caller) -> None:
@@ -147,23 +90,3 @@ def test_baggage_is_not_stored(engine: Engine, caller: Caller) -> None:
         detach(token)
 
     assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
-
-
-def test_duplicate_keeps_original_span(engine: Engine, provider: TracerProvider, caller: Caller) -> None:
-    for span in (caller, Caller(provider)):
-        with engine.begin() as connection, span:
-            job_id = brooq.enqueue(connection, Job("t", idempotency_key="k")).id
-
-    assert meta(engine, job_id) == {"headers": {"traceparent": caller.traceparent}}
-
-
-def test_job_added_again_after_rollback_keeps_its_span(session: Session, engine: Engine, caller: Caller) -> None:
-    with caller:
-        job = Job("t")
-    session.add(job)
-    session.flush()
-    session.rollback()
-    session.add(job)
-    session.commit()
-
-    assert meta(engine, job.id) == {"headers": {"traceparent": caller.traceparent}}

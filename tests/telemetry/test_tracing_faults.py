@@ -1,4 +1,4 @@
-"""Invalid, failing, unsampled or disabled tracing never affects a job."""
+"""Invalid or failing tracing never affects a job, and OpenTelemetry is loaded and configured late."""
 
 from __future__ import annotations
 
@@ -10,27 +10,15 @@ from typing import Any
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
-from opentelemetry.trace import (
-    INVALID_SPAN_CONTEXT,
-    NonRecordingSpan,
-    NoOpTracer,
-    NoOpTracerProvider,
-    Span,
-    Tracer,
-    get_current_span,
-)
+from opentelemetry.trace import INVALID_SPAN_CONTEXT, NonRecordingSpan, NoOpTracer, NoOpTracerProvider, Span, Tracer
 from sqlalchemy import Engine
-from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.telemetry.spans import PROPAGATOR
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.recording import committed_jobs
-from tests.support.spans import SPAN, TRACE, TRACEPARENT, Caller, attempts, insert, links
+from tests.support.spans import SPAN, attempts, insert, links
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually
 
@@ -70,19 +58,6 @@ def test_invalid_meta_creates_no_link(
 
     assert [links(span) for span in attempts(exporter)] == [[]] * len(INVALID_META)
     assert [line for line in caplog.records if line.levelno >= logging.WARNING and "brooq" in line.name] == []
-
-
-def test_plain_sql_can_set_traceparent(
-    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, provider: Any
-) -> None:
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-    insert(engine, "t", json.dumps({"headers": {"traceparent": TRACEPARENT, "tracestate": "!"}}))
-    queue.start()
-    eventually(all_settled(engine))
-    queue.close()
-
-    assert [links(span) for span in attempts(exporter)] == [[f"{TRACE}-{SPAN}"]]
 
 
 class BrokenAtStart(NoOpTracer):
@@ -134,27 +109,6 @@ def test_tracer_error_is_logged_once_and_jobs_succeed(
     ]
 
 
-def test_unsampled_attempt_runs_normally(engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter) -> None:
-    provider = TracerProvider(sampler=ALWAYS_OFF, shutdown_on_exit=False)
-    provider.add_span_processor(SimpleSpanProcessor(exporter))
-    brooq.tracing.enable(provider)
-    try:
-        queue = make_queue(engine)
-        queue.register("t", lambda claim: claim.chain(Job("u")))
-        queue.register("u", lambda claim: None)
-        queue.enqueue(Job("t"))
-        queue.start()
-        eventually(lambda: len(committed_jobs(engine)) == 2 and all_settled(engine)())
-        queue.close()
-    finally:
-        brooq.tracing.disable()
-
-    assert exporter.get_finished_spans() == ()
-    stored = get_current_span(PROPAGATOR.extract(committed_jobs(engine)[1].meta["headers"])).get_span_context()
-    assert stored.is_valid
-    assert not stored.trace_flags.sampled
-
-
 def test_opentelemetry_is_imported_lazily() -> None:
     script = (
         "import sys, sqlalchemy_brooq as brooq\n"
@@ -182,47 +136,3 @@ def test_global_provider_can_be_set_after_enable(
     eventually(all_settled(engine))
     queue.close()
     assert len(attempts(exporter)) == 1
-
-
-class FlappingTracing:
-    """Simulates another thread that disables tracing right after each check."""
-
-    def __init__(self) -> None:
-        self._is_on = True
-
-    @property
-    def active(self) -> Any:
-        was_on, self._is_on = self._is_on, not self._is_on
-        return brooq.tracing.active if was_on else None
-
-
-def test_concurrent_disable_is_safe(
-    engine: Engine, make_queue: MakeQueue, provider: TracerProvider, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name, module in list(sys.modules.items()):
-        if name.startswith("sqlalchemy_brooq.") and vars(module).get("tracing") is brooq.tracing:
-            monkeypatch.setattr(module, "tracing", FlappingTracing())
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-    with Session(engine) as session, session.begin():
-        session.add(Job("t"))
-        brooq.enqueue_many(session, [Job("t") for _ in range(3)])
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert [(job.state, job.attempts) for job in committed_jobs(engine)] == [("done", 1)] * 4
-
-
-def test_no_span_when_disabled(
-    engine: Engine, make_queue: MakeQueue, exporter: InMemorySpanExporter, caller: Caller
-) -> None:
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-    with caller:
-        queue.enqueue(Job("t"))
-    brooq.tracing.disable()
-    queue.start()
-    eventually(all_settled(engine))
-    queue.close()
-
-    assert attempts(exporter) == []

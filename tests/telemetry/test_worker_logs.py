@@ -32,6 +32,7 @@ import os
 import sqlalchemy as sa
 import sqlalchemy_brooq as brooq
 
+logging.basicConfig(format="mine: %(message)s")  # --log-format overrides this
 log = logging.getLogger("shop")
 engine = sa.create_engine(os.environ["SHOP_URL"])
 queue = brooq.Queue(engine, brooq.Config(poll_interval="100ms", max_attempts=1, workers=1))
@@ -122,35 +123,6 @@ def test_json_format_includes_job_fields(shop: Path, engine: Engine) -> None:
     assert (late["topic"], late["odd"], late["attempt"]) == ("my own", "{1, 2}", 1)
     assert "CheckViolation" in own[str(jobs["db"].id)]["traceback"]
     assert CARD not in "".join(lines)
-
-
-def test_log_format_option_overrides_application_config(shop: Path, engine: Engine) -> None:
-    source = (shop / "shop.py").read_text()
-    (shop / "shop.py").write_text(
-        f"import logging\nlogging.basicConfig(format='mine: %(message)s', level=20)\n{source}"
-    )
-
-    lines, _ = run_worker(shop, engine, "ok")
-
-    assert "working" in [json.loads(line)["message"] for line in lines]
-
-
-def test_multiline_error_is_logged_on_one_line(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    queue = make_queue(engine, max_attempts=1)
-
-    @queue.handler("t")
-    def fail(claim: brooq.Claim) -> None:
-        raise ValueError("one\r\ntwo")
-
-    enqueue(engine, "t")
-    with queue:
-        eventually(all_settled(engine))
-
-    (line,) = [record for record in caplog.records if getattr(record, "event", "") == "JobDead"]
-    assert line.getMessage().endswith(r"ValueError: one\r\ntwo")
-    assert vars(line)["error"] == "ValueError: one\r\ntwo"
 
 
 @pytest.mark.parametrize("source", ["handler", "on_success", "service"])

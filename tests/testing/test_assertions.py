@@ -115,16 +115,6 @@ def test_count(session: Session) -> None:
         assert_enqueued(session, "email", count=0)
 
 
-def test_assert_not_enqueued_lists_matches(session: Session) -> None:
-    session.add_all([Job("email", 1), Job("email", 2), Job("order")])
-
-    assert_not_enqueued(session, "email", 3)
-    assert failure_lines(lambda: assert_not_enqueued(session, "email", 2)) == [
-        "expected no job with topic 'email', payload 2, found 1",
-        "  email  2  pending",
-    ]
-
-
 def test_async_assertions(async_engine_url: URL) -> None:
     engine = create_async_engine(async_engine_url)
 

@@ -5,26 +5,14 @@ from __future__ import annotations
 import pytest
 from sqlalchemy import URL, Engine, text
 from sqlalchemy.exc import DBAPIError, StatementError
-from sqlalchemy.ext.asyncio import (
-    create_async_engine,
-)
+from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
-from sqlalchemy_brooq.testing import (
-    drain,
-    enqueued,
-    rolled_back,
-)
+from sqlalchemy_brooq.testing import drain, enqueued, rolled_back
 from tests.support.queues import MakeQueue, add_jobs, count_rows
-from tests.support.testing_app import (
-    EXPECTED_NOTES,
-    orders,
-    register_shop,
-    run_in_loop,
-    write,
-)
+from tests.support.testing_app import EXPECTED_NOTES, orders, register_shop, run_in_loop, write
 
 pytestmark = pytest.mark.usefixtures("orders_table")
 

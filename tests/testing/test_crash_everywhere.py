@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import gc
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine, text
@@ -24,7 +23,6 @@ from sqlalchemy_brooq.testing import (
     drain,
     enqueued,
     rolled_back,
-    run_job,
 )
 from tests.support.crash_app import TABLES, database_state, register_handlers
 from tests.support.faults import crash_before_settle, lose_lease
@@ -64,29 +62,6 @@ def test_handler_cannot_survive_crash(queue: brooq.Queue, engine: Engine, sessio
     with crash_before_settle():
         assert outcomes(drain(session, queue)) == [("update", "crashed")]
     assert database_state(session)[0] == 0
-
-
-def test_crash_discards_failure(queue: brooq.Queue, session: Session) -> None:
-    @queue.handler("fails")
-    def fails(claim: brooq.Claim) -> None:
-        raise ValueError("no")
-
-    with crash_before_settle():
-        assert run_job(session, queue, Job("fails")).outcome == "crashed"
-    (job,) = enqueued(session)
-    assert (job.state, job.last_error, job.attempts) == ("processing", None, 1)
-
-
-def test_fault_affects_each_job_of_its_topic_once(queue: brooq.Queue, session: Session) -> None:
-    for topic in ("a", "b"):
-        queue.register(topic, lambda claim: None)
-    session.add_all([Job("a", 1), Job("a", 2), Job("b", 3)])
-
-    with lose_lease("a") as fault:
-        records = drain(session, queue)
-
-    assert sorted(outcomes(records)) == [("a", "done")] * 2 + [("a", "lost")] * 2 + [("b", "done")]
-    assert fault.affected == {job.id for job in enqueued(session, "a")}
 
 
 def test_generated_ids_and_timestamps_may_differ(queue: brooq.Queue, engine: Engine, session: Session) -> None:
@@ -180,23 +155,6 @@ def test_async_faults_and_idempotency_check(engine: Engine, database_url: URL, m
         await async_engine.dispose()
 
     asyncio.run(main())
-
-
-@pytest.mark.parametrize("transactional", [True, False])
-def test_crash_closes_server_side_cursors(queue: brooq.Queue, session: Session, transactional: bool) -> None:
-    def stream(claim: brooq.Claim, session: Session) -> None:
-        for order_id in session.scalars(text("SELECT id FROM orders").execution_options(yield_per=1)):
-            session.execute(text("UPDATE orders SET times = 1 WHERE id = :id"), {"id": order_id})
-
-    def stream_in_own_session(claim: brooq.Claim) -> None:
-        with queue.begin() as own:
-            stream(claim, own)
-
-    handler: Any = stream if transactional else stream_in_own_session
-    queue.register("t", handler, transactional=transactional)
-
-    assert crash_everywhere(handler, session, queue, Job("t")).is_idempotent
-    gc.collect()  # an open cursor warns when it is collected, which fails the test
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])

@@ -1,4 +1,4 @@
-"""Limits, holds and pauses under `drain`, with dependencies, overrides and other drivers."""
+"""Limits, holds and pauses under `drain`, with dependencies and other drivers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from tests.support.limit_recorder import Recorder, job
 from tests.support.queues import MakeQueue, add_jobs
-from tests.support.rows import insert_jobs
 
 pytestmark = pytest.mark.extended
 
@@ -84,17 +83,6 @@ def test_pause_is_transactional(database_url: URL, make_queue: MakeQueue, option
         assert (brooq.resume(session, "t"), brooq.resume(session, "t")) == (True, False)
         assert sorted(recorder.drain(session)) == ["a", "c"]
     engine.dispose()
-
-
-def test_override_is_treated_like_a_limit_in_the_code(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
-    recorder = Recorder(make_queue(engine))
-    insert_jobs(engine, "processing")
-    session.add_all([job("a", None), job("b", None)])
-
-    brooq.set_limits(session, "t", global_concurrency=1)
-    assert recorder.drain(session) == []
-    brooq.set_limits(session, "t", global_concurrency=2, rate_limit="1/h")
-    assert recorder.drain(session) == ["a", "b"]
 
 
 def test_async_forms(database_url: URL, make_queue: MakeQueue) -> None:

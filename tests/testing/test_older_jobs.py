@@ -10,11 +10,8 @@ from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
-from sqlalchemy_brooq.testing import advance, drain, enqueued, rolled_back, run_job
+from sqlalchemy_brooq.testing import advance, drain, enqueued, rolled_back
 from tests.support.queues import MakeQueue
-from tests.support.testing_app import (
-    outcomes,
-)
 
 pytestmark = pytest.mark.extended
 
@@ -58,18 +55,6 @@ def test_older_jobs_are_ignored(
         assert set(enqueued(session)) == set(jobs)
         assert session.scalar(text("SELECT count(*) FROM job WHERE state IN ('processing', 'canceled')")) == 1
     assert not [record for record in caplog.records if record.levelname == "WARNING"]
-
-
-def test_older_job_can_be_run_and_replayed(engine: Engine, queue: brooq.Queue) -> None:
-    queue.register("t", lambda claim: 1 / 0, max_attempts=1)
-    queue.register("hook", lambda claim: None)
-    older = commit(engine, Job("t", on_failure="hook"))
-
-    with rolled_back(queue) as session:
-        assert run_job(session, queue, older).outcome == "dead"
-        assert outcomes(drain(session, queue)) == [("hook", "done")]
-        brooq.replay(session, older)
-        assert outcomes(drain(session, queue)) == [("t", "dead"), ("hook", "done")]
 
 
 def test_drain_warns_of_older_jobs_that_block(

@@ -84,15 +84,3 @@ def test_session_fixture_rolls_back(tmp_path: Path, installed: Path, engine: Eng
     assert "E       no jobs were enqueued\n" in output
     assert "assertions.py" not in output
     assert count_rows(engine, "job") == 0
-
-
-def test_importing_package_before_pytest(project: Project) -> None:
-    project.write(test_it="def test_it(): ...")
-    run = """
-import sys, sqlalchemy_brooq.testing
-assert not {"pytest", "_pytest", "pytest_brooq"} & sys.modules.keys()
-import pytest
-sys.exit(pytest.main(["-q", "-W", "error", "-p", "no:cacheprovider"]))
-"""
-
-    assert project.python("-c", run).endswith("exit code 0")

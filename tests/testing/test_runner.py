@@ -14,26 +14,10 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, JobState, Schedule, testing
-from sqlalchemy_brooq.testing import (
-    adrain,
-    advance,
-    arolled_back,
-    drain,
-    enqueued,
-    rolled_back,
-    run_job,
-)
+from sqlalchemy_brooq.testing import adrain, advance, arolled_back, drain, enqueued, rolled_back, run_job
 from tests.support.queues import MakeQueue, count_rows
 from tests.support.schedules import fired, run_sql
-from tests.support.testing_app import (
-    EXPECTED_NOTES,
-    Order,
-    orders,
-    outcomes,
-    register_shop,
-    run_in_loop,
-    write,
-)
+from tests.support.testing_app import EXPECTED_NOTES, Order, orders, outcomes, register_shop, run_in_loop, write
 
 pytestmark = pytest.mark.usefixtures("orders_table")
 

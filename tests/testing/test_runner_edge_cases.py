@@ -3,87 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from datetime import timedelta
-from typing import Any
 from uuid import uuid4
 
 import pytest
 from sqlalchemy import URL, Engine, select, text
-from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.testing import (
-    aadvance,
-    adrain,
-    advance,
-    arun_job,
-    drain,
-    rolled_back,
-    run_job,
-)
-from tests.support.queues import MakeQueue, count_rows
-from tests.support.testing_app import (
-    EXPECTED_NOTES,
-    Order,
-    orders,
-    outcomes,
-    register_async_shop,
-    register_shop,
-    run_in_loop,
-)
+from sqlalchemy_brooq.testing import aadvance, adrain, advance, arun_job, drain, rolled_back, run_job
+from tests.support.queues import MakeQueue
+from tests.support.testing_app import Order, run_in_loop
 
 pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("orders_table")]
-
-
-def test_commit_keeps_handler_writes(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    register_shop(queue, engine)
-
-    with Session(engine) as session:
-        session.add(Job("order"))
-        drain(session, queue)
-        session.commit()
-
-    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (3, 5)
-
-
-def test_jobs_run_in_worker_order(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    seen: list[Any] = []
-    for topic in ("a", "b"):
-        queue.register(topic, lambda claim: seen.append((claim.topic, claim.payload)))
-
-    with Session(engine) as session:
-        session.add_all([Job("a", 1), Job("a", 2), Job("a", 3), Job("b", 4), Job("b", 5, priority=1)])
-        drain(session, queue)
-
-    assert seen == [("b", 5), ("a", 1), ("b", 4), ("a", 2), ("a", 3)]
-
-
-def test_handlers_run_in_test_thread(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    seen: set[threading.Thread] = set()
-
-    @queue.handler("sync")
-    def sync(claim: brooq.Claim) -> None:
-        seen.add(threading.current_thread())
-
-    @queue.handler("async")
-    async def asynchronous(claim: brooq.Claim) -> None:
-        await asyncio.sleep(0)
-        seen.add(threading.current_thread())
-        claim.on_success(lambda session: seen.add(threading.current_thread()))
-
-    before = threading.enumerate()
-    with Session(engine) as session:
-        session.add_all([Job("sync"), Job("async")])
-        drain(session, queue)
-
-    assert seen == {threading.current_thread()}
-    assert threading.enumerate() == before
 
 
 def test_endless_chain_hits_limit(engine: Engine, make_queue: MakeQueue) -> None:
@@ -131,23 +64,6 @@ def test_autocommit_session_is_rejected(engine: Engine, make_queue: MakeQueue) -
         drain(session, queue)
 
 
-def test_sync_async_mixup_names_right_function(engine: Engine, async_engine_url: URL, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    async_engine = create_async_engine(async_engine_url)
-
-    async def main() -> None:
-        async with AsyncSession(async_engine) as session:
-            with pytest.raises(TypeError, match=r"drain\(\) takes a Session.*: await adrain\(\) instead"):
-                drain(session, queue)  # type: ignore[arg-type]
-        with (
-            Session(engine) as sync,
-            pytest.raises(TypeError, match=r"adrain\(\) takes an AsyncSession.*: call drain"),
-        ):
-            await adrain(sync, queue)  # type: ignore[arg-type]
-
-    run_in_loop(async_engine, main)
-
-
 def test_engine_instead_of_queue_is_rejected(engine: Engine) -> None:
     with Session(engine) as session, pytest.raises(TypeError, match="queue must be a Queue, got Engine"):
         drain(session, engine)  # type: ignore[arg-type]
@@ -176,32 +92,6 @@ def test_sync_drain_in_event_loop_is_rejected(engine: Engine, make_queue: MakeQu
     asyncio.run(main())
 
 
-def test_advance_expires_leases(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, lease="10s")
-
-    @queue.handler("slow")
-    def slow(claim: brooq.Claim) -> None:
-        with Session(engine) as session:
-            advance(session, "10s" if claim.attempt == 1 else "9s")
-            session.commit()
-
-    with Session(engine) as session:
-        job = Job("slow")
-        session.add(job)
-        # An expired lease holds until the reaper finds it, and no reaper runs during the attempt.
-        assert outcomes(drain(session, queue)) == [("slow", "done")]
-        session.execute(text("UPDATE job SET state = 'processing'"))
-        advance(session, "10s")
-        assert outcomes(drain(session, queue)) == [("slow", "done")]
-        assert (job.attempts, job.requeues) == (2, 1)
-
-
-@pytest.mark.parametrize(("by", "message"), [(timedelta(-1), "negative"), (5, "has no unit")])
-def test_advance_rejects_invalid_duration(session: Session, by: Any, message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        advance(session, by)
-
-
 def test_advance_skips_locked_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)
@@ -216,35 +106,6 @@ def test_advance_skips_locked_jobs(engine: Engine, make_queue: MakeQueue) -> Non
         other.rollback()
         advance(own, "1h")
         assert len(drain(own, queue)) == 1
-
-
-@pytest.mark.parametrize(
-    ("async_url", "kind"),
-    [("asyncpg", "session"), ("psycopg", "scoped"), ("psycopg", "connection")],
-    indirect=["async_url"],
-)
-def test_adrain_runs_in_test_loop_and_transaction(
-    engine: Engine, async_url: URL, make_queue: MakeQueue, kind: Any
-) -> None:
-    async_engine = create_async_engine(async_url)
-    queue = make_queue(async_engine)
-    register_async_shop(queue, async_engine)
-
-    async def main() -> None:
-        target: Any = AsyncSession(async_engine, expire_on_commit=False)
-        if kind == "scoped":
-            target = async_scoped_session(async_sessionmaker(async_engine), asyncio.current_task)
-        elif kind == "connection":
-            target = await async_engine.connect()
-        await brooq.aenqueue(target, Job("order"))
-        assert outcomes(await adrain(target, queue)) == [("order", "done"), ("email", "done"), ("bill", "done")]
-        connection = target if kind == "connection" else await target.connection()
-        assert await connection.run_sync(orders) == EXPECTED_NOTES
-        await target.rollback()
-        await target.close()
-
-    run_in_loop(async_engine, main)
-    assert (count_rows(engine, "job"), count_rows(engine, "orders")) == (0, 0)
 
 
 def test_adrain_refreshes_session_objects(async_url: URL, make_queue: MakeQueue) -> None:

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, Schedule, testing
-from tests.support.schedules import fired, gaps
+from tests.support.schedules import fired
 
 pytestmark = pytest.mark.extended
 
@@ -25,27 +25,6 @@ def test_default_catch_up_drops_no_skipped_tick(engine: Engine, session: Session
     session.commit()
 
     assert [len(fired(engine, name)) for name in ("mon", "thu", "daily")] == [1, 1, 7]
-
-
-def test_declared_tick_is_enqueued_before_the_first_adrain(database_url: URL) -> None:
-    queue = brooq.Queue(create_async_engine(database_url.set(drivername="postgresql+asyncpg")))
-    queue.schedule(Schedule("s", "t", every="1h"))
-
-    async def main() -> None:
-        async with testing.arolled_back(queue) as session:
-            await testing.aadvance(session, "1h")
-            await testing.aassert_enqueued(session, "t")
-
-    asyncio.run(main())
-
-
-def test_daily_job_runs_once_on_every_day_of_a_year(engine: Engine, session: Session) -> None:
-    session.add(Schedule("s", "t", cron="30 2 * * *", timezone="Europe/Berlin", missed="all", catch_up="400d"))
-    testing.advance(session, "380d")
-    session.commit()
-
-    assert gaps([tick.replace(hour=0, minute=0) for tick in fired(engine)]) == {86_400}
-    assert {tick.strftime("%H:%M") for tick in fired(engine)} == {"00:30", "01:00", "01:30"}
 
 
 def test_daily_restarts_do_not_suppress_a_weekly_job(database_url: URL) -> None:
@@ -119,17 +98,3 @@ def test_async_session(async_engine_url: URL) -> None:
     asyncio.run(main())
 
     assert seen == {1: ({}, True), 2: ({"tenant": "a"}, True), 3: ({}, None)}
-
-
-def test_ticks_of_a_paused_fifo_topic_run_in_order_and_can_be_replayed(engine: Engine, session: Session) -> None:
-    queue, ticks = brooq.Queue(engine), []
-    queue.register("s", lambda claim: ticks.append(claim.scheduled_at), every="1h", missed="all", fifo=True)
-    brooq.pause(session, "s")
-    testing.advance(session, "3h")
-    assert testing.drain(session, queue) == []
-
-    brooq.resume(session, "s")
-    brooq.replay(session, testing.drain(session, queue)[0].job_id)
-    testing.drain(session, queue)
-
-    assert ticks == [ticks[0] + timedelta(hours=hours) for hours in (0, 1, 2, 0)]

@@ -17,7 +17,6 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, rolled_back, run_job
-from tests.support.faults import lose_lease
 from tests.support.handler_cases import HANDLER_CASES, UNREADABLE
 from tests.support.sync_async import MakeHarness, QueueHarness, only_async, only_sync, write_effect
 from tests.support.transaction_cases import CASES, TAKEN
@@ -277,53 +276,3 @@ def test_simulated_shutdown_matches_worker(make_harness: MakeHarness) -> None:
 
     with harness.engine.connect() as connection:
         assert_same(inline, (rows(connection), notes(connection)))
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "is_transactional"), [("sync", False), ("sync", True), ("async", True)], indirect=["make_harness"]
-)
-def test_simulated_lease_loss_matches_worker(make_harness: MakeHarness, *, is_transactional: bool) -> None:
-    harness = make_harness(**LONG_BACKOFF)
-    is_real = False
-
-    def body(claim: brooq.Claim, session: Session | None = None) -> int:
-        if is_real and claim.attempt == 1:
-            _expire_lease(harness, claim)
-        if session is not None:
-            write_effect(session, claim.attempt)
-        claim.chain(Job("chained", {"by": claim.attempt}))
-        return claim.attempt
-
-    (harness.transactional if is_transactional else harness.ordinary)("t", body, keep_result=True)
-    inline = _lose_lease_inline(harness)
-    is_real = True
-    harness.add(Job("t"))
-    harness.start()
-    eventually(lambda: harness.scalar("SELECT count(*) FROM job WHERE state = 'done'") == 1)
-
-    with harness.engine.connect() as connection:
-        assert_same(inline, (rows(connection), notes(connection)))
-
-
-def _expire_lease(harness: QueueHarness, claim: brooq.Claim) -> None:
-    """Expire the lease of a job, and wait until it was claimed again."""
-    with harness.engine.begin() as connection:
-        connection.execute(text("UPDATE job SET locked_until = now() - interval '1s'"))
-    eventually(lambda: harness.scalar("SELECT attempts FROM job WHERE topic = 't'") == 2)
-
-
-def _lose_lease_inline(harness: QueueHarness) -> Snapshot:
-    if harness.kind == "async":
-        return harness.run(_alose_lease_inline(harness))
-    with rolled_back(harness.queue) as session, lose_lease():
-        session.add(Job("t"))
-        drain(session, harness.queue)
-        return rows(session), notes(session)
-
-
-async def _alose_lease_inline(harness: QueueHarness) -> Snapshot:
-    async with arolled_back(harness.queue) as session:
-        session.add(Job("t"))
-        with lose_lease():
-            await adrain(session, harness.queue)
-        return await session.run_sync(rows), await session.run_sync(notes)

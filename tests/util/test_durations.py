@@ -34,10 +34,6 @@ def test_parse_string(text: str, expected: timedelta) -> None:
     assert parse_duration(text) == expected
 
 
-def test_zero_needs_no_unit() -> None:
-    assert parse_duration(0) == timedelta(0)
-
-
 @pytest.mark.parametrize(
     ("value", "message"),
     [

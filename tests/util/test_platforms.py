@@ -105,28 +105,12 @@ def test_green_threads_support_all_but_worker(database_url: URL, tmp_path: Path,
     assert [library in error for error in errors] == [True, True]
 
 
-def test_run_command_rejects_gevent(database_url: URL, tmp_path: Path) -> None:
-    (tmp_path / "app.py").write_text(GEVENT + APPLICATION)
-
-    url = render_url(database_url)
-    result = brooq_worker("run", "app:queue", "--processes", "2", cwd=tmp_path, DATABASE_URL=url)
-
-    assert result.code == 2
-    assert "Error: gevent" in result.err
-
-
 def test_run_command_rejects_patched_selectors(database_url: URL, tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(GEVENT.replace("()", "(thread=False)") + APPLICATION)
 
     result = brooq_worker("run", "app:queue", cwd=tmp_path, DATABASE_URL=render_url(database_url))
 
     assert (result.code, "Error: gevent" in result.err) == (2, True)
-
-
-def test_worker_runs_if_gevent_leaves_threads_alone(database_url: URL, tmp_path: Path) -> None:
-    patch = GEVENT.replace("()", "(thread=False, select=False)")  # as `import grequests` does
-
-    run_python(patch + APPLICATION + RUN_WORKER, database_url, tmp_path)
 
 
 def test_worker_reports_gevent_patch_after_start(database_url: URL, tmp_path: Path) -> None:

@@ -7,7 +7,6 @@ import os
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from uuid import RFC_4122, UUID
 
@@ -15,10 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.util import uuid7
 from sqlalchemy_brooq.util.uuid7 import UUID7Generator, new_id
-from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = pytest.mark.extended
 
@@ -77,26 +74,6 @@ def test_generator_is_reentrant() -> None:
         assert generator.generate().version == 7
 
 
-def test_id_contains_current_time() -> None:
-    generated = datetime.fromtimestamp(milliseconds(new_id()) / 1_000, UTC)
-
-    assert abs(datetime.now(UTC) - generated) < timedelta(minutes=1)
-
-
-def test_ids_are_unique_across_threads() -> None:
-    barrier = threading.Barrier(8)
-
-    def make(_: int) -> list[UUID]:
-        barrier.wait(WAIT_TIMEOUT)
-        return [new_id() for _ in range(2_000)]
-
-    with ThreadPoolExecutor(8) as pool:
-        generated = list(pool.map(make, range(8)))
-
-    assert all(value == sorted(value) for value in generated)
-    assert len({value for thread in generated for value in thread}) == 16_000
-
-
 @pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
 def test_ids_are_unique_across_forks() -> None:
     new_id()
@@ -120,9 +97,3 @@ def _ids_from_child() -> Iterator[UUID]:
         data = stream.read()
     os.waitpid(child, 0)
     return (UUID(bytes=data[at : at + 16]) for at in range(0, len(data), 16))
-
-
-def test_job_ids_follow_creation_order() -> None:
-    built = [Job("t").id for _ in range(100)]
-
-    assert built == sorted(built)

@@ -9,16 +9,10 @@ import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.web import create_app
-from tests.support.dashboard import (
-    audit_lines,
-)
+from tests.support.dashboard import audit_lines
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
-from tests.support.web import (
-    TOKEN,
-    ApiClient,
-    bearer,
-)
+from tests.support.web import TOKEN, ApiClient, bearer
 
 
 @pytest.fixture

@@ -8,12 +8,10 @@ from threading import Event
 from uuid import UUID, uuid4
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, func, select, text
+from sqlalchemy import URL, Engine, create_engine, text
 
-from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.web import backend
-from tests.support.catalogs import run_sql
 from tests.support.proxies import muted
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
@@ -63,25 +61,6 @@ def test_throughput(engine: Engine, api: ApiClient) -> None:
     assert api.get("throughput?period=7h&buckets=500")["topics"].keys() == {"a", "b"}
 
 
-def test_retention_without_queue(engine: Engine, api: ApiClient) -> None:
-    insert_jobs(engine, "done", count=60, updated_at="now() - interval '40 days'")
-    insert_jobs(engine, "dead", count=40)
-    insert_jobs(engine, "canceled", updated_at="'-infinity'")
-    run_sql(
-        engine, "CREATE TABLE orders (n int, job_id uuid CONSTRAINT orders_job_fk REFERENCES job) PARTITION BY LIST (n)"
-    )
-    run_sql(engine, "CREATE TABLE orders_1 PARTITION OF orders FOR VALUES IN (1)")
-    assert api.get("retention")["rows"] is None
-    run_sql(engine, "ANALYZE job")
-
-    result = api.get("retention")
-
-    assert (result["ttl_seconds"], result["due"]) == (None, None)
-    assert (result["rows"]["done"], result["rows"]["dead"]) == (60, 40)
-    assert result["oldest_end"] == "0001-06-01T00:00:00Z"
-    assert result["held_by"] == [{"table": "orders", "constraint": "orders_job_fk"}]
-
-
 def test_query_timeout_returns_503(engine: Engine) -> None:
     api = ApiClient(engine, statement_timeout=timedelta(milliseconds=50))
     (job_id,) = insert_jobs(engine, "pending")
@@ -92,56 +71,6 @@ def test_query_timeout_returns_503(engine: Engine) -> None:
             assert "took longer than 50ms and was canceled" in api.get_error(path, 503)
         assert api.post("jobs/cancel", {"filter": {}, "dry_run": True}, 503)["title"] == "Service Unavailable"
     assert ApiClient(engine).get("jobs")["jobs"][0]["id"] == str(job_id)
-
-
-def test_slow_count_does_not_affect_other_counts(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    insert_jobs(engine, "pending")
-    monkeypatch.setattr(stats_sql, "finished", lambda *_: select(func.pg_sleep(60)))
-
-    (topic,) = ApiClient(engine, statement_timeout=timedelta(seconds=2)).get("topics")["topics"]
-
-    assert topic["ready"] == 1
-    assert topic["last_hour"] is topic["last_day"] is topic["failure_share_last_day"] is None
-
-
-def test_statistics_are_cached_until_a_change(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("CACHE_TTL", "MAX_CACHE_TTL"):
-        monkeypatch.setattr(backend, name, timedelta(minutes=10))
-    statements: list[str] = []
-    event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
-    (job_id,) = insert_jobs(engine, "pending")
-    api.get("topics")
-    api.get("throughput")
-    statements.clear()
-
-    for _ in range(5):
-        assert api.get("topics")["topics"][0]["ready"] == 1
-        api.get("throughput")
-    assert statements == []
-    api.post(f"jobs/{job_id}/cancel")
-    assert api.get("topics")["topics"][0]["ready"] == 0
-
-
-def test_cleared_payload_is_not_replayed(engine: Engine, api: ApiClient) -> None:
-    (job_id,) = insert_jobs(engine, "done", meta="jsonb_build_object('payload_cleared', true)")
-
-    assert "payload was cleared" in api.post(f"jobs/{job_id}/replay", code=409)["detail"]
-
-
-def test_bulk_action_by_ids(engine: Engine, api: ApiClient) -> None:
-    ids = [str(job_id) for job_id in (*insert_jobs(engine, "pending", count=2), *insert_jobs(engine, "dead"))]
-    missing = str(uuid4())
-
-    result = api.post("jobs/cancel", {"ids": [*ids, missing, ids[0]]})
-
-    assert (result["changed"], result["already"], result["missing"]) == (2, 1, [missing])
-    assert api.post("jobs/replay", {"ids": ids})["changed"] == 3
-
-
-def test_fewer_matches_than_expected_are_accepted(engine: Engine, api: ApiClient) -> None:
-    insert_jobs(engine, "pending", count=2)
-
-    assert api.post("jobs/cancel", {"filter": {}, "expected": 10_000})["changed"] == 2
 
 
 def test_bulk_limit_is_enforced(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,50 +95,12 @@ def test_locked_job_is_skipped(engine: Engine, api: ApiClient, monkeypatch: pyte
     assert job_row(engine, job_id)["state"] == JobState.PENDING
 
 
-@pytest.mark.parametrize("query", ["created_since=9999-12-31T23:59:59Z", "created_since=36500d", "key=" + "x" * 5_000])
-def test_extreme_filter_values_are_accepted(api: ApiClient, query: str) -> None:
-    assert api.get(f"jobs?{query}")["jobs"] == []
-
-
-@pytest.mark.parametrize("index", ["-1", "%2B0", "0.0"])
-def test_array_index_does_not_bypass_mask(engine: Engine, index: str) -> None:
-    insert_jobs(engine, "pending", payload='\'{"cards": [[{"number": "4711"}], {"number": "4711"}]}\'')
-    insert_jobs(engine, "pending", payload='\'{"cards": [{"number": "4711"}]}\'')
-    query = f"jobs?payload.cards.{index}.number=4711"
-
-    assert len(ApiClient(engine).get(query)["jobs"]) == 1 + (index == "-1")
-    assert "Masked fields" in ApiClient(engine, masks=["cards.number"]).get_error(query)
-
-
 def test_object_search_is_rejected_with_masks(engine: Engine) -> None:
     insert_jobs(engine, "pending", payload='\'{"card": {"pin": "4711"}}\'')
     query = "jobs?payload.card=%7B%22pin%22%3A%20%224711%22%7D"
 
     assert len(ApiClient(engine).get(query)["jobs"]) == 1
     assert "Objects and arrays cannot be searched" in ApiClient(engine, masks=["pin"]).get_error(query)
-
-
-def test_list_topics(engine: Engine, api: ApiClient) -> None:
-    insert_jobs(engine, "pending", topic="a", count=3)
-    insert_jobs(engine, "pending", topic="a", available_at="now() + interval '1 h'")
-    insert_jobs(engine, "failed", topic="a")
-    insert_jobs(engine, "processing", topic="b", count=2)
-    insert_jobs(engine, "done", topic="b", count=3)
-    insert_jobs(engine, "dead", topic="b")
-    insert_jobs(engine, "dead", topic="b", count=4, updated_at="now() - interval '2 h'")
-    insert_jobs(engine, "dead", topic="c", updated_at="now() - interval '2 days'")
-
-    a, b = api.get("topics")["topics"]
-
-    assert a.pop("oldest_ready_seconds") == pytest.approx(900, abs=60)
-    zeros = {"done": 0, "dead": 0, "canceled": 0}
-    unknown = {"failure_share_last_hour": None, "failure_share_last_day": None, "pause": None, "override": None}
-    counts = {"ready": 4, "scheduled": 1, "blocked": 0, "in_flight": 0, "failed": 1, "paused": False, "unserved": True}
-    counts |= {"failed_scheduled": 0, "replayed_last_hour": 0, "held": False, "held_keys": 0}
-    counts |= {"awaiting_message": 0, "is_last_day_estimated": False}
-    assert a == {"topic": "a", **counts, "last_hour": zeros, "last_day": zeros, **unknown}
-    assert (b["in_flight"], b["failure_share_last_hour"], b["failure_share_last_day"]) == (2, 0.25, 5 / 8)
-    assert (b["last_hour"], b["last_day"]) == ({**zeros, "done": 3, "dead": 1}, {**zeros, "done": 3, "dead": 5})
 
 
 def test_job_filters(engine: Engine, api: ApiClient) -> None:

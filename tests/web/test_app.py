@@ -16,13 +16,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy_brooq.web import create_app
 from tests.support.queues import MakeQueue
 from tests.support.rows import insert_jobs
-from tests.support.web import (
-    TOKEN,
-    ApiClient,
-    bearer,
-    get_status,
-    make_client,
-)
+from tests.support.web import TOKEN, ApiClient, bearer, get_status, make_client
 
 pytestmark = pytest.mark.extended
 

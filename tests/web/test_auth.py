@@ -11,13 +11,7 @@ from werkzeug.exceptions import TooManyRequests
 
 from sqlalchemy_brooq import Config, ConfigError, Queue
 from sqlalchemy_brooq.web import Grant, Role, auth, create_app
-from tests.support.dashboard import (
-    LOCAL_HEADERS,
-    cookie_value,
-    log_in,
-    session_cookie_name,
-    submit_login,
-)
+from tests.support.dashboard import LOCAL_HEADERS, cookie_value, log_in, session_cookie_name, submit_login
 from tests.support.web import (
     CSRF_HEADERS,
     CSRF_TOKEN,

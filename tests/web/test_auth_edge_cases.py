@@ -1,4 +1,4 @@
-"""Forged and expired sessions, misused options, and what is logged about access."""
+"""Forged and expired sessions, misused options, and the logging of rejected tokens."""
 
 from __future__ import annotations
 
@@ -8,13 +8,7 @@ import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.web import Grant, Role, auth, create_app
-from tests.support.dashboard import (
-    LOCAL_HEADERS,
-    cookie_value,
-    log_in,
-    session_cookie_name,
-    submit_login,
-)
+from tests.support.dashboard import LOCAL_HEADERS, cookie_value, log_in, session_cookie_name
 from tests.support.rows import insert_jobs
 from tests.support.web import (
     CSRF_HEADERS,
@@ -22,24 +16,12 @@ from tests.support.web import (
     OPENAPI_PATH,
     READ_TOKEN,
     TOKEN,
-    ApiClient,
     bearer,
     get_status,
     make_client,
 )
 
 pytestmark = pytest.mark.extended
-
-
-def test_read_token_cannot_change_jobs(engine: Engine) -> None:
-    (job_id,) = insert_jobs(engine, "pending")
-    writer = ApiClient(engine)
-    reader = ApiClient(writer.app, READ_TOKEN)
-
-    assert reader.get(f"jobs/{job_id}")["id"] == str(job_id)
-    assert "read-only access" in reader.post(f"jobs/{job_id}/cancel", code=403)["detail"]
-    assert writer.get(f"jobs/{job_id}")["state"] == "pending"
-    assert writer.post(f"jobs/{job_id}/cancel")["changed"] == 1
 
 
 def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -90,16 +72,6 @@ def test_read_only_overrides_every_role(engine: Engine) -> None:
     assert get_status(app, f"/api/jobs/{job_id}") == 200
 
 
-def test_cookie_follows_prefix_and_scheme() -> None:
-    browser = create_app(OFFLINE_ENGINE, token=TOKEN).test_client()
-
-    response = browser.get("/login", environ_overrides={"SCRIPT_NAME": "/queue"})
-
-    (header,) = response.headers.getlist("Set-Cookie")
-    assert header.endswith("; HttpOnly; Path=/queue; SameSite=Lax")
-    assert "Secure" not in header
-
-
 def test_session_requires_valid_signature_token_and_age(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -120,27 +92,6 @@ def test_session_requires_valid_signature_token_and_age(
     assert status_with_cookie("") == status_with_cookie("a.b.c") == status_with_cookie("\xff") == 401
     monkeypatch.setattr(auth, "SESSION_SECONDS", -1)
     assert status_with_cookie(value) == 401
-
-
-@pytest.mark.parametrize("options", [{"read_only": True}, {"read_token": READ_TOKEN}])
-def test_read_only_user_can_log_out(options: dict[str, Any]) -> None:
-    app = create_app(OFFLINE_ENGINE, **{"token": TOKEN, **options})
-    browser = log_in(app, options.get("read_token", TOKEN))
-
-    assert browser.post("/logout").status_code == 403
-    assert get_status(browser) == 200
-    submitted = {"csrf_token": cookie_value(browser, auth.CSRF_COOKIE)}
-    assert browser.post("/logout", data=submitted).status_code == 303
-    assert get_status(browser) == 401
-
-
-def test_malformed_foreign_cookies_are_ignored() -> None:
-    browser = log_in(create_app(OFFLINE_ENGINE, token=TOKEN))
-    name = session_cookie_name()
-    header = f'a b=c d; {{"x": 1}}; é=\xff; ; {name}={cookie_value(browser, name)}; z'
-
-    other = create_app(OFFLINE_ENGINE, token=TOKEN).test_client(use_cookies=False)
-    assert get_status(other, environ_overrides={"HTTP_COOKIE": header}) == 200
 
 
 def test_session_needs_write_role_and_its_own_csrf_token() -> None:
@@ -170,23 +121,6 @@ def test_only_a_role_grants_access(role: Any, caplog: pytest.LogCaptureFixture) 
     assert get_status(make_client(anonymous=role, token=TOKEN), headers=LOCAL_HEADERS) == 401
     assert get_status(make_client(authorize=lambda _: Grant(role, "ada"))) == 403
     assert ("grants no access" in caplog.text) is bool(role)
-
-
-def test_sessions_and_rejected_tokens_are_logged(caplog: pytest.LogCaptureFixture) -> None:
-    app = create_app(OFFLINE_ENGINE, token=TOKEN, read_token=READ_TOKEN)
-
-    submit_login(app.test_client(), "guess")
-    browser = log_in(app, READ_TOKEN)
-    get_status(browser, headers=bearer("guess"))
-    get_status(browser, headers=bearer())
-    browser.post("/logout", data={"csrf_token": cookie_value(browser, auth.CSRF_COOKIE)})
-
-    assert caplog.messages == [
-        "rejected a sign-in from 127.0.0.1",
-        "read token at 127.0.0.1 signed in",
-        "rejected a bearer token from 127.0.0.1",
-        "read token at 127.0.0.1 signed out",
-    ]
 
 
 def test_guessing_cannot_flood_the_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,12 +14,7 @@ from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
 from sqlalchemy_brooq.web import Grant, Role, auth, backend, create_app
 from sqlalchemy_brooq.web.backend import CACHE_TTL, Backend, Cache, DatabaseUnavailableError
 from tests.support.rows import insert_jobs
-from tests.support.web import (
-    CSRF_HEADERS,
-    CSRF_TOKEN,
-    OFFLINE_ENGINE,
-    ApiClient,
-)
+from tests.support.web import CSRF_HEADERS, CSRF_TOKEN, OFFLINE_ENGINE, ApiClient
 
 SECOND = timedelta(seconds=1)
 

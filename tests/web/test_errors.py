@@ -8,12 +8,7 @@ import pytest
 from sqlalchemy import Engine, create_engine
 
 from sqlalchemy_brooq.web import backend
-from tests.support.web import (
-    TOKEN,
-    ApiClient,
-    bearer,
-    make_client,
-)
+from tests.support.web import TOKEN, ApiClient, bearer, make_client
 
 
 def test_connection_details_are_logged_but_not_returned(caplog: pytest.LogCaptureFixture) -> None:

@@ -10,9 +10,7 @@ from werkzeug.datastructures import MultiDict
 
 from sqlalchemy_brooq.web import Role
 from sqlalchemy_brooq.web.forms import MAX_CURSORS, Pagination, SearchForm
-from tests.support.web import (
-    make_client,
-)
+from tests.support.web import make_client
 
 
 @pytest.fixture(scope="module")

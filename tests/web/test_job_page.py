@@ -11,17 +11,11 @@ import pytest
 from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
-from tests.support.dashboard import (
-    graph_nodes,
-)
+from tests.support.dashboard import graph_nodes
 from tests.support.incident import insert_child, update_job
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
-from tests.support.sample_workflow import (
-    STEPS_JOB_ID,
-    add_edges,
-    insert_sample_steps,
-)
+from tests.support.sample_workflow import STEPS_JOB_ID, add_edges, insert_sample_steps
 from tests.support.web import READ_TOKEN, ApiClient, bearer, make_client
 
 

@@ -16,10 +16,7 @@ from sqlalchemy_brooq.web.api import api
 from tests.support.doc_pages import read_table
 from tests.support.processes import ROOT
 from tests.support.rows import STATE_COLUMNS, insert_jobs
-from tests.support.web import (
-    OFFLINE_ENGINE,
-    bearer,
-)
+from tests.support.web import OFFLINE_ENGINE, bearer
 
 pytestmark = pytest.mark.slow
 

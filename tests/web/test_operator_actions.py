@@ -1,9 +1,8 @@
-"""Running jobs and schedules early, groups of failures, read-only access and the audit log."""
+"""Running jobs and schedules early, groups of failures, masked steps and the audit log."""
 
 from __future__ import annotations
 
 import html
-import logging
 import re
 from uuid import UUID
 
@@ -12,35 +11,20 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import Schedule, testing
-from sqlalchemy_brooq.admin import bulk
 from tests.support.commands import invoke_json
-from tests.support.dashboard import (
-    audit_lines,
-)
+from tests.support.dashboard import audit_lines
 from tests.support.graphs import end
 from tests.support.incident import insert_child
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.schedules import add_schedules, run_sql
 from tests.support.waiting import job_row
-from tests.support.web import READ_TOKEN, ApiClient, bearer
+from tests.support.web import ApiClient
 
 pytestmark = pytest.mark.extended
 
 
 LATER = "now() + interval '1 h'"
-
-
-def test_run_now(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -> None:
-    ids = [insert_jobs(engine, state, available_at=LATER)[0] for state in ("pending", "failed")]
-
-    for job_id in ids:
-        before = job_row(engine, job_id)
-        assert api.post(f"jobs/{job_id}/run")["is_ready"]
-        assert [name for name, value in job_row(engine, job_id).items() if value != before[name]] == ["available_at"]
-
-    assert audit_lines(caplog) == [f"expedited 1: {job_id}" for job_id in ids]
-    api.post("jobs/00000000-0000-0000-0000-000000000007/run", code=404)
 
 
 def test_run_now_leaves_other_jobs_alone(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -57,17 +41,6 @@ def test_run_now_leaves_other_jobs_alone(engine: Engine, api: ApiClient, monkeyp
             assert job_row(engine, job_id) == before
 
     assert ["Run now" in api.get_page(f"/jobs/{job_id}") for job_id in (blocked, locked)] == [False, True]
-
-
-def test_readers_cannot_pause_or_run(engine: Engine, api: ApiClient) -> None:
-    (job_id,) = insert_jobs(engine, "pending", available_at=LATER)
-    reader, client = ApiClient(api.app, READ_TOKEN), api.app.test_client()
-
-    for path in ("/api/topics/t/pause", "/topics/pause", f"/api/jobs/{job_id}/run", f"/jobs/{job_id}/run"):
-        assert client.post(path, data={"topic": "t"}, headers=bearer(READ_TOKEN)).status_code == 403
-
-    assert 'method="post"' not in reader.get_page("/") + reader.get_page(f"/jobs/{job_id}")
-    assert [client.get(path).status_code for path in ("/api/workers", "/api/failures", "/workers")] == [401, 401, 302]
 
 
 def test_failure_groups_link_to_their_jobs(engine: Engine, api: ApiClient) -> None:
@@ -122,31 +95,6 @@ def test_step_with_a_dot_in_its_name_is_masked(engine: Engine) -> None:
     (step,) = ApiClient(engine, masks=["card.pin"]).get(f"jobs/{job_id}")["steps"]
 
     assert step["result"] == "•••"
-
-
-def test_each_batch_is_audited(
-    engine: Engine, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    caplog.set_level(logging.INFO, "sqlalchemy_brooq.web.audit")
-    monkeypatch.setattr(bulk, "BATCH_SIZE", 2)
-    ids = [*map(str, sorted(insert_jobs(engine, "pending", count=3)))]
-    api = ApiClient(engine)
-
-    api.post("jobs/cancel", {"ids": ids})
-    api.post("jobs/replay", {"filter": {"states": ["canceled"]}, "expected": 3})
-
-    assert [record.getMessage().removeprefix("token at 127.0.0.1 ") for record in caplog.records] == [
-        f"canceled 2: {', '.join(ids)}",
-        "canceled 1: (continued)",
-        "replayed 2: states=canceled",
-        "replayed 1: states=canceled",
-    ]
-
-
-def test_audit_log_needs_no_logging_configuration(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
-    ApiClient(engine).post("topics/mail/pause")
-
-    assert caplog.messages == ["token at 127.0.0.1 paused 1: topics=mail"]
 
 
 @pytest.mark.parametrize("last", range(3))

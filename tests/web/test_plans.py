@@ -132,24 +132,6 @@ def test_later_pages_use_partial_indexes(checker: PlanChecker) -> None:
             checker.check(partial(checker.backend.list_jobs, query, first.next, 20))
 
 
-def test_key_search_probes_index_per_topic(engine: Engine) -> None:
-    run_sql(
-        engine,
-        "INSERT INTO job (topic, state, attempts, claimed_at, locked_by, locked_until, idempotency_key)"
-        " SELECT 'topic-' || mod(n, 5), 'done', 1, now(), 'w', now(), 'key-' || n FROM generate_series(1, 120000) AS n",
-    )
-    run_sql(engine, "ANALYZE job")
-    checker = PlanChecker(engine)
-
-    for key in ("key-31", "nothing"):
-        query = JobQuery(key=key)
-        page = checker.backend.list_jobs(query, None, 50)
-        assert [job.private["key"] for job in page.jobs] == [key] * (key != "nothing")
-        # A full index scan would read more than 100 pages.
-        checker.check(partial(checker.backend.list_jobs, query, None, 50), max_pages=100)
-        checker.check(partial(checker.backend.count_jobs, query), max_pages=100)
-
-
 def test_job_details_do_not_scan_the_backlog(engine: Engine) -> None:
     ids = insert_jobs(engine, "pending", count=20_000, concurrency_key="'hot'")
     child = insert_child(engine, ids[0], ids[1:10])

@@ -6,11 +6,7 @@ import re
 
 import pytest
 
-from tests.support.web import (
-    OFFLINE_ENGINE,
-    ApiClient,
-    bearer,
-)
+from tests.support.web import OFFLINE_ENGINE, ApiClient, bearer
 
 
 @pytest.fixture(scope="module")

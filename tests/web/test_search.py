@@ -11,10 +11,7 @@ from sqlalchemy import Engine
 from werkzeug.datastructures import MultiDict
 from werkzeug.test import TestResponse
 
-from tests.support.dashboard import (
-    insert_job,
-    search,
-)
+from tests.support.dashboard import insert_job, search
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.web import ApiClient

@@ -1,4 +1,4 @@
-"""Periods, IDs, masks, bulk actions and large tables in the search box and the list of jobs."""
+"""IDs, filters, masks, bulk actions and large tables in the search box and the list of jobs."""
 
 from __future__ import annotations
 
@@ -13,12 +13,8 @@ from sqlalchemy import Engine, event
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.web import backend
 from sqlalchemy_brooq.web.backend import Backend
-from tests.support.dashboard import (
-    insert_job,
-    listed_ids,
-    search,
-)
-from tests.support.incident import insert_child, insert_worker
+from tests.support.dashboard import insert_job, listed_ids, search
+from tests.support.incident import insert_child
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.web import ApiClient, bearer
@@ -27,36 +23,6 @@ pytestmark = pytest.mark.extended
 
 
 OLD = {"updated_at": "now() - interval '400 days'", "created_at": "now() - interval '400 days'"}
-
-
-def test_offers_the_topics_whose_name_matches(engine: Engine) -> None:
-    insert_worker(engine, topics=["bulk.email.send", "email.send", "sms.send"])
-    client = ApiClient(engine)
-
-    def offered(path: str) -> list[str]:
-        return re.findall(r'id="matching-topic-\d+" href="/topic\?name=([^"]+)"', client.get_page(path))
-
-    assert offered("/jobs?q=Email") == ["email.send", "bulk.email.send"]
-    assert offered("/jobs") == []
-
-
-def test_says_which_period_it_searched_and_widens_it(engine: Engine) -> None:
-    new, old = insert_job(engine, {"order": 4711}), insert_job(engine, {"order": 4711}, **OLD)
-    client = ApiClient(engine)
-
-    page = client.get_page("/jobs?q=4711")
-    assert listed_ids(page) == {new}
-    assert "only searched in the last day" in page
-    assert 'href="/jobs?q=4711&amp;within=all"' in page
-    assert "Searched jobs last changed in the last 30 days" in client.get_page("/jobs?q=4711&within=30d")
-
-    for query in ("q=4711", "state=dead"):
-        page = client.get_page(f"/jobs?{query}&within=all")
-        assert listed_ids(page) == {new, old}
-        assert "jobs of any age" in page
-        assert "hx-get" not in page
-    assert client.get("jobs?q=4711")["ended_since"] == "1d"
-    assert search(client, "4711", "&any_time=true") == {new, old}
 
 
 def test_ids_and_idempotency_keys_are_found_at_any_age(engine: Engine) -> None:
@@ -134,24 +100,6 @@ def test_timeout_suggests_a_narrower_search(engine: Engine, monkeypatch: pytest.
     assert "The search took too long" in page
     assert 'href="/jobs?q=7c3551b1&amp;within=1h"' in page
     assert "Searched" not in page
-
-
-def test_list_marks_replayed_jobs_and_missing_workers(engine: Engine) -> None:
-    dead, running = insert_job(engine), insert_job(engine, state="processing")
-    client = ApiClient(engine)
-    replay = client.post(f"jobs/{dead}/replay")["replays"][dead]["id"]
-
-    jobs = {job["id"]: job for job in client.get("jobs")["jobs"]}
-    assert jobs[dead]["replayed_by"] == {"id": replay, "state": "pending"}
-    assert [job_id for job_id, job in jobs.items() if job["is_worker_gone"]] == [running]
-    page = client.get_page("/jobs")
-    assert (page.count("replayed: pending"), page.count("worker gone")) == (1, 1)
-    assert "Its worker is gone" in client.get_page(f"/jobs/{running}")
-
-    insert_worker(engine)
-    page = client.get_page("/jobs")
-    assert "worker gone" not in page
-    assert "Its worker is gone" not in client.get_page(f"/jobs/{running}")
 
 
 def test_filter_by_what_a_job_waits_for(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:

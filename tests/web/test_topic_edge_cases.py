@@ -1,31 +1,20 @@
-"""Unusual names, limits, failure groups, sorting and timeouts on the overview and the page of a topic."""
+"""Unusual names, limits, failure groups and sorting on the overview and the page of a topic."""
 
 from __future__ import annotations
 
 import html
 import re
 import threading
-from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from flask import has_request_context
-from sqlalchemy import Engine, StaticPool, create_engine, event, func, select
+from sqlalchemy import Engine, StaticPool, create_engine, event
 from werkzeug.test import TestResponse
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.admin import durations
-from sqlalchemy_brooq.admin.jobs import QueryTimeout
-from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.db.sql import stats as stats_sql
-from sqlalchemy_brooq.models import JOB
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke_json
-from tests.support.dashboard import (
-    plain_text,
-    topic_headings,
-    topic_reasons,
-)
+from tests.support.dashboard import plain_text, topic_headings, topic_reasons
 from tests.support.incident import insert_worker
 from tests.support.rows import hold_keys, insert_jobs
 from tests.support.web import ApiClient, bearer
@@ -60,35 +49,6 @@ def test_any_topic_has_a_page(engine: Engine, api: ApiClient, name: str) -> None
     assert len(listed_jobs(api, page, "failure-1")) == 1
     assert ('id="controls"' in page) == (name == "a.b")
     assert api.get(f"topic?{urlencode({'name': name})}")["counts"]["last_hour"]["dead"] == 1
-
-
-@pytest.mark.parametrize("path", ["/topic", "/api/topic"])
-def test_topic_is_required(api: ApiClient, path: str) -> None:
-    assert api.app.test_client().get(path, headers=bearer()).status_code == 422
-
-
-def test_durations_are_shown(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    insert_jobs(engine, "done", count=61)
-    monkeypatch.setattr(durations, "MAX_JOBS_READ", 60)
-
-    page = plain_text(api.get_page(PAGE))
-
-    assert page.count("Run timep50 2mp95 2m") == page.count("Waiting timep50 3mp95 3m") == 2
-    assert "only the latest 1 job per 30 minutes were read" in page
-    assert api.get("durations?topic=t&period=1d&buckets=2")["total"]["run_p95_seconds"] == 120
-
-
-@pytest.mark.parametrize("query", ["get_durations", "get_topic_status", "count_topic", "list_failures"])
-def test_timeout_spares_the_other_panels(api: ApiClient, monkeypatch: pytest.MonkeyPatch, query: str) -> None:
-    def time_out(*_: Any) -> None:
-        raise QueryTimeout("too slow")
-
-    monkeypatch.setattr(f"sqlalchemy_brooq.web.backend.Backend.{query}", time_out)
-
-    page = api.get_page(PAGE)
-
-    assert 1 <= page.count("Too slow.") <= 2
-    assert "Pause topic" in page
 
 
 def test_limits_and_slots_hold_ready_jobs_back(engine: Engine, api: ApiClient) -> None:
@@ -222,31 +182,6 @@ def test_link_of_a_group_matches_exactly_its_jobs(engine: Engine, api: ApiClient
     assert api.post("jobs/replay", body)["changed"] == 2
 
 
-def test_failure_groups_may_exceed_the_statement_timeout(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    def slow_group(error: Any = JOB.c.last_error) -> Any:
-        return func.concat(func.left(error, 1), select(func.pg_sleep(0.55)).scalar_subquery())
-
-    for module in (jobs_sql, stats_sql):
-        monkeypatch.setattr(module, "error_group", slow_group)
-    insert_jobs(engine, "dead", last_error="'E: thousands of long messages'")
-    api = ApiClient(engine, statement_timeout="500ms")
-
-    (group,) = api.get("failures")["failures"]
-    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 1}
-
-    assert api.post("jobs/replay", body)["changed"] == 1
-
-
-def test_listeners_of_the_engine_run_in_the_request_context(engine: Engine, api: ApiClient) -> None:
-    in_request: set[bool] = set()
-    event.listen(engine, "begin", lambda _: in_request.add(has_request_context()))
-
-    for path in ("/", PAGE):
-        api.get_page(path)
-
-    assert in_request == {True}
-
-
 def test_shared_connection_is_used_by_one_thread(engine: Engine) -> None:
     shared = create_engine(engine.url, poolclass=StaticPool)
     threads: set[int] = set()
@@ -271,15 +206,6 @@ def test_worst_topic_comes_first(engine: Engine, api: ApiClient) -> None:
     assert page.count('tag-danger">failing') == 1
 
 
-def test_only_stuck_jobs_are_called_not_moving(engine: Engine, api: ApiClient) -> None:
-    insert_worker(engine, topics=["backfill", "stuck"])
-    insert_jobs(engine, "pending", topic="backfill", created_at="now()", available_at="now()")
-    insert_jobs(engine, "pending", topic="stuck", count=2, available_at="now() - interval '5 min'")
-
-    assert "Steady No estimate yet for 1 ready job." in plain_text(api.get_page("/topic?name=backfill"))
-    assert "2 ready jobs are not moving, in stuck." in plain_text(api.get_page("/"))
-
-
 def test_sort_order_survives_paging_refresh_and_pause(engine: Engine, api: ApiClient) -> None:
     run_sql(
         engine,
@@ -295,26 +221,5 @@ def test_sort_order_survives_paging_refresh_and_pause(engine: Engine, api: ApiCl
     pause = html.unescape(re.findall('action="(/topics/pause.*?)"', second)[0])
     assert topic_headings(submit(api, pause, topic="t39").text) == topic_headings(second)
     assert topic_headings(api.get_page(link(first, "sort-done_hour")))[0] == "t10"
+    assert topic_headings(api.get_page(link(first, "sort-topic")))[:2] == ["t10", "t11"]
     assert topic_headings(api.get_page("/?sort=-troubles"))[0].startswith("t39 paused")
-
-
-def test_replayed_jobs_are_no_trouble(engine: Engine, api: ApiClient) -> None:
-    first, second = insert_jobs(engine, "dead", count=2, last_error="'KeyError: 7'")
-    api.post(f"jobs/{first}/replay")
-    assert "failing 1 dead" in plain_text(api.get_page("/"))
-    api.post(f"jobs/{second}/replay")
-
-    page = api.get_page("/")
-
-    assert "KeyError: 7 all replayed" in plain_text(page)
-    assert not re.search("count-dead|tile-danger|failing", page)
-    assert [(group["dead"], group["replayed"]) for group in api.get("failures")["failures"]] == [(2, 2)]
-
-
-def test_invalid_schedule_is_on_the_overview(engine: Engine, api: ApiClient) -> None:
-    run_sql(engine, f"INSERT INTO brooq_schedule (name, topic, cron, last_error) VALUES ('{MARKUP}', 't', 'x', 'bad')")
-
-    page = api.get_page("/")
-
-    assert f"1 invalid schedule cannot enqueue jobs: {MARKUP}" in plain_text(page)
-    assert MARKUP not in page

@@ -9,11 +9,7 @@ from sqlalchemy import Engine
 
 from sqlalchemy_brooq.admin import stats
 from tests.support.catalogs import run_sql
-from tests.support.dashboard import (
-    plain_text,
-    topic_headings,
-    topic_reasons,
-)
+from tests.support.dashboard import plain_text, topic_headings, topic_reasons
 from tests.support.incident import insert_worker
 from tests.support.rows import insert_jobs
 from tests.support.web import ApiClient

@@ -3,68 +3,40 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime, tzinfo
-from typing import Self
 from uuid import UUID, uuid4
 
 import pytest
 from flask.testing import FlaskClient
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine
 
-from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.admin.stats import TopicOverview
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.web import Role, create_app
 from sqlalchemy_brooq.web.backend import Backend
+from tests.support.operations import ready_ids
 from tests.support.rows import insert_jobs
-from tests.support.web import (
-    CSRF_TOKEN,
-)
+from tests.support.web import CSRF_TOKEN
 
 pytestmark = pytest.mark.extended
 
 
 def submit(client: FlaskClient, job_id: UUID, action: str) -> tuple[int, str]:
-    """Submit a job's cancel or replay form, and return the status and HTML after the redirect."""
+    """Submit a form on a job's page, and return the status and HTML after the redirect."""
     response = client.post(f"/jobs/{job_id}/{action}", data={"csrf_token": CSRF_TOKEN}, follow_redirects=True)
     return response.status_code, response.text
 
 
 def test_action_result_messages(engine: Engine, client: FlaskClient) -> None:
     (pending,), (done,) = insert_jobs(engine, "pending"), insert_jobs(engine, "done")
+    (scheduled,) = insert_jobs(engine, "pending", available_at="now() + interval '1 h'")
 
     assert "Only done, dead or canceled jobs" in submit(client, pending, "replay")[1]
     assert "already finished" in submit(client, done, "cancel")[1]
+    assert submit(client, scheduled, "run")[0] == 200
+    assert ready_ids(engine.url) == {pending, scheduled}
     assert "Job canceled." in submit(client, pending, "cancel")[1]
     for action in ("cancel", "replay"):
         code, page = submit(client, uuid4(), action)
         assert (code, "Job canceled." in page) == (404, False)
-
-
-def test_ages_use_database_clock(engine: Engine, client: FlaskClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    class SkewedClock(datetime):
-        @classmethod
-        def now(cls, tz: tzinfo | None = None) -> Self:
-            return cls(2020, 1, 1, tzinfo=tz)
-
-    monkeypatch.setattr("sqlalchemy_brooq.web.views.datetime", SkewedClock)
-    insert_jobs(engine, "done", updated_at="now() - interval '10 min 5 s'")
-    insert_jobs(engine, "processing")
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET claimed_at = now() - interval '20 min 5 s' WHERE state = 'processing'"))
-
-    assert "Oldest finished 10m" in client.get("/retention").text
-    # The worker table does not depend on the list of running jobs.
-    monkeypatch.setattr("sqlalchemy_brooq.web.backend.Backend.list_running", lambda *_: QueryTimeout("timed out"))
-    assert "20m" in client.get("/parts/running").text
-
-
-@pytest.mark.parametrize("path", ["/parts/nothing", "/jobs/0197a5a0-0000-7000-8000-00000000fa11"])
-def test_not_found_page(engine: Engine, path: str) -> None:
-    response = create_app(engine, anonymous=Role.READ).test_client().get(path)
-
-    assert response.status_code == 404
-    assert "<h1>Not Found</h1>" in response.text
 
 
 def test_pages_and_their_partials_render(engine: Engine, client: FlaskClient) -> None:

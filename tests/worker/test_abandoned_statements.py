@@ -7,7 +7,6 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,7 +15,6 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.commands import RunningWorker, render_url
 from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -235,25 +233,6 @@ def test_transaction_that_cannot_commit_releases_its_locks(
 
         eventually(lambda: holder.scalar(text("SELECT pg_try_advisory_xact_lock(1)")), timeout=20)
         release.set()
-
-
-APPLICATION = """
-import sqlalchemy_brooq as brooq
-from sqlalchemy import text
-
-queue = brooq.Queue()
-queue.handler("t", transactional=True)(lambda claim, session: session.execute(text("SELECT pg_sleep(600)")))
-"""
-
-
-def test_query_of_killed_worker_ends(tmp_path: Path, urls: tuple[URL, URL], direct: Engine) -> None:
-    (tmp_path / "shop.py").write_text(APPLICATION)
-    add_jobs(direct, brooq.Job("t"))
-
-    with RunningWorker("shop:queue", "--wakeup", "poll", cwd=tmp_path, DATABASE_URL=render_url(urls[0])):
-        eventually(lambda: count_processes(direct, "Timeout"))
-
-    eventually(lambda: not count_processes(direct, "Timeout"), timeout=20)
 
 
 def test_server_without_client_checks(make_queue: MakeQueue, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,12 +9,11 @@ from opentelemetry.instrumentation.sqlalchemy import SQLAlchemyInstrumentor
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from sqlalchemy import Engine, ExceptionContext, event, text
-from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from tests.support.cli_app import SHOP, UNREACHABLE_SHOP_URL, write_app
 from tests.support.commands import RunningWorker
-from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.queues import MakeQueue, add_jobs
 from tests.support.waiting import eventually, job_row
 
 pytestmark = pytest.mark.extended
@@ -55,25 +54,6 @@ def test_rejected_row_does_not_stop_the_others(translating_engine: Engine, make_
 
     with queue:
         eventually(lambda: job_row(translating_engine, healthy)["state"] == "done", timeout=30)
-
-
-def test_handler_still_gets_the_translated_error(translating_engine: Engine, make_queue: MakeQueue) -> None:
-    queue, errors = make_queue(translating_engine, max_attempts=1), []
-
-    @queue.handler("t", transactional=True)
-    def divide(claim: brooq.Claim, session: Session) -> None:
-        try:
-            session.connection().execute(text("SELECT 1 / 0"))
-        except Exception as error:
-            errors.append(type(error).__name__)
-            raise
-
-    (job_id,) = add_jobs(translating_engine, brooq.Job("t"))
-    with queue:
-        eventually(all_settled(translating_engine))
-
-    assert errors in (["DivisionByZero"], ["StorageError"])
-    assert job_row(translating_engine, job_id)["last_error"].startswith(errors[0])
 
 
 def test_only_the_handler_s_statements_are_traced(

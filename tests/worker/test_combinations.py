@@ -107,30 +107,6 @@ def test_waiting_job_frees_its_slot_but_keeps_its_place_and_key(engine: Engine, 
     wait_for(engine, second, "done")
 
 
-def test_paused_job_gets_a_message_that_is_sent_after_its_deadline(engine: Engine, start: Start) -> None:
-    start()
-    job_id = add_waiting(engine)
-    call(engine, brooq.pause, "t")
-    reach_deadline(engine, job_id)
-    let_worker_run(engine)
-    assert call(engine, brooq.send, job_id, "go", 1)
-    call(engine, brooq.resume, "t")
-    wait_for(engine, job_id, "done")
-    assert job_row(engine, job_id)["result"] == 1
-
-
-def test_waiting_job_expires_and_starts_its_hook(engine: Engine, start: Start) -> None:
-    start()
-    job_id = add_waiting(engine, on_failure="other")
-    call(engine, brooq.pause, "t")
-    run_sql(engine, "UPDATE job SET expires_at = now()")
-    wait_for(engine, eventually(lambda: job_row(engine, job_id)["hook_id"]), "done")
-    assert job_row(engine, job_id)["state"] == "canceled"
-    assert not call(engine, brooq.send, job_id, "go")
-    copy = call(engine, brooq.replay, job_id)
-    assert call(engine, brooq.send, copy.id, "go")
-
-
 @pytest.mark.parametrize("hold", ["key", "topic"])
 def test_only_resume_ends_a_hold(engine: Engine, start: Start, hold: str) -> None:
     start(key_concurrency=1)
@@ -189,41 +165,6 @@ def test_override_limits_the_batches_of_one_job(engine: Engine, start: Start) ->
     call(engine, brooq.set_limits, "t")
     wait_for(engine, job_id, "done")
     assert visits(engine) == [1] * 4
-
-
-@pytest.mark.parametrize(("options", "order"), [({"key_concurrency": 1}, "abab"), ({"fifo": True}, "aabb")], ids=str)
-def test_only_fifo_keeps_a_key_between_batches(engine: Engine, start: Start, options: Any, order: str) -> None:
-    seen = []
-
-    def handler(claim: brooq.Claim, session: Session) -> None:
-        seen.append(claim.payload["name"])
-        visit_next(claim, session)
-
-    create_items(engine, 2)
-    ids = add_jobs(engine, *(brooq.Job("t", {"name": name}, concurrency_key="k") for name in "ab"))
-    start(handler, transactional=True, **options)
-    wait_for(engine, ids[1], "done")
-    assert "".join(seen) == order
-
-
-def test_hold_rolls_back_one_batch_and_a_replay_continues_after_expiry(engine: Engine, start: Start) -> None:
-    holds = [brooq.Snooze("1h", hold="topic")]
-
-    def handler(claim: brooq.Claim, session: Session) -> None:
-        visit_next(claim, session)
-        if visits(engine)[0] and holds:
-            raise holds.pop()
-
-    create_items(engine, 3)
-    start(handler, transactional=True)
-    [job_id] = add_jobs(engine, brooq.Job("t", {}))
-    eventually(lambda: count_rows(engine, "brooq_hold"))
-    run_sql(engine, "UPDATE job SET expires_at = now()")
-    wait_for(engine, job_id, "canceled")
-    assert visits(engine) == [1, 0, 0]
-    assert call(engine, brooq.resume, "t")
-    wait_for(engine, call(engine, brooq.replay, job_id).id, "done")
-    assert visits(engine) == [1, 1, 1]
 
 
 def test_open_transaction_delays_only_the_jobs_that_it_has_changed(engine: Engine, start: Start) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
 
 import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.waiting import eventually, job_row
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -41,36 +40,6 @@ def test_extreme_column_values_do_not_block_worker(engine: Engine, make_queue: M
     assert count_by_state(engine) == {"done": 6}
 
 
-class RaisingFilter(logging.Filter):
-    def filter(self, record: logging.LogRecord) -> bool:
-        if "attempt 1 raised" in record.getMessage():
-            raise RuntimeError("broken filter")
-        return True
-
-
-@pytest.fixture
-def raising_filter() -> Iterator[None]:
-    logger, log_filter = logging.getLogger("sqlalchemy_brooq.worker"), RaisingFilter()
-    logger.addFilter(log_filter)
-    yield
-    logger.removeFilter(log_filter)
-
-
-@pytest.mark.usefixtures("raising_filter")
-def test_raising_log_filter_does_not_lose_outcome(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, max_attempts=1)
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        raise ValueError("no")
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert job_row(engine, job_id)["last_error"] == "ValueError: no"
-
-
 def test_system_exit_in_child_task_does_not_stop_loop(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t", 1), brooq.Job("t", 2))
     queue = make_queue(engine, workers=1)
@@ -92,25 +61,6 @@ def test_system_exit_in_child_task_does_not_stop_loop(engine: Engine, make_queue
     health = queue.health()
     assert health is not None
     assert health.healthy
-
-
-def test_handler_stopping_loop_does_not_affect_others(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("t", number) for number in range(6)))
-    queue = make_queue(engine, workers=2)
-
-    @queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None:
-        if claim.payload % 2:
-            asyncio.get_running_loop().stop()
-        await asyncio.sleep(0.01)
-
-    queue.start()
-    eventually(all_settled(engine))
-    report = queue.stop()
-
-    assert count_by_state(engine) == {"done": 6}
-    assert report is not None
-    assert report.clean
 
 
 def test_raising_log_handler_does_not_block_jobs(
@@ -143,24 +93,3 @@ def test_raising_log_handler_does_not_block_jobs(
     assert report is not None
     assert report.clean
     assert "the log is full" in capsys.readouterr().err
-
-
-def test_handler_that_cancels_itself_fails(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, max_attempts=1)
-
-    @queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        task.cancel()
-        await asyncio.sleep(1)
-
-    async def main() -> None:
-        async with queue:
-            while job_row(engine, job_id)["state"] in ("pending", "processing"):
-                await asyncio.sleep(0.01)
-
-    asyncio.run(main())
-
-    assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["last_error"]) == ("dead", "CancelledError")

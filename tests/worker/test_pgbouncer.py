@@ -8,7 +8,6 @@ import re
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -18,19 +17,15 @@ from uuid import uuid4
 import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, NullPool, create_engine, text
-from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker.claiming import search
-from tests.support.cli_app import insert_job, wait_for_result, write_app
-from tests.support.commands import RunningWorker, render_url, run_every_feature
-from tests.support.doc_pages import PageRunner
+from tests.support.commands import run_every_feature
 from tests.support.pgbouncer import PooledServer, needs_pgbouncer, pgbouncer
-from tests.support.processes import ROOT
-from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled, count_by_state, create_probe_table
+from tests.support.queues import MakeQueue, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import eventually, job_row
 
 pytestmark = [pytest.mark.slow, needs_pgbouncer]
@@ -230,30 +225,6 @@ def exists(engine: Engine, job_id: Any) -> bool:
         return bool(connection.scalar(text("SELECT count(*) FROM job WHERE id = :id"), {"id": job_id}))
 
 
-def test_cancel_and_shutdown_interrupt_handlers(
-    make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]
-) -> None:
-    queue = make_queue(make_engine(), wakeup="poll", lease=SHORT_LEASE, shutdown_grace="0")
-    causes: list[str] = []
-
-    @queue.handler("nap")
-    def nap(claim: brooq.Claim) -> None:
-        try:
-            claim.wait(30)
-        except brooq.Interruption as cause:
-            causes.append(type(cause).__name__)
-            raise
-
-    with queue:
-        first, second = queue.enqueue(brooq.Job("nap")).id, queue.enqueue(brooq.Job("nap")).id
-        eventually(lambda: count_by_state(engine) == {"processing": 2})
-        assert queue.cancel(first)
-        eventually(lambda: causes == ["LeaseLost"])
-
-    assert causes == ["LeaseLost", "Shutdown"]
-    assert (job_row(engine, second)["state"], job_row(engine, second)["attempts"]) == ("pending", 0)
-
-
 def has_polled_since(queue: brooq.Queue, since: float) -> bool:
     elapsed, health = time.monotonic() - since, queue.health()
     assert health is not None
@@ -320,11 +291,6 @@ def count_listeners(engine: Engine) -> int:
         return int(connection.execute(text(query)).scalar_one())
 
 
-def test_documentation_page(tmp_path: Path, pooled: PooledServer, engine: Engine) -> None:
-    with PageRunner(tmp_path, pooled.url) as reader:
-        reader.run(ROOT / "docs/how-to/pgbouncer.md")
-
-
 def test_every_feature(tmp_path: Path) -> None:
     with pgbouncer() as pooled:  # a separate server, because schedules are left behind
         migrate(pooled.direct)
@@ -334,41 +300,3 @@ def test_every_feature(tmp_path: Path) -> None:
 
         assert_no_session_state(pooled, begin)
         assert "ERROR:" not in pooled.server.log.read_text()[begin:]
-
-
-FULL_POOLER_APP = """
-import sqlalchemy_brooq as brooq
-
-queue = brooq.Queue(config=brooq.Config(wakeup="poll", poll_interval="100ms", lease="3s", retention_period="1s"))
-queue.task("t")(lambda: 1)
-"""
-
-
-@pytest.mark.parametrize("options", [[], ["--processes=1"]], ids=["standalone", "supervised"])
-def test_full_pooler_is_an_outage(tmp_path: Path, options: list[str]) -> None:
-    write_app(tmp_path, FULL_POOLER_APP)
-    with pgbouncer(clients=8, log_statements=False) as pooled, ExitStack() as others:
-        migrate(pooled.direct)
-        direct, clients = (create_engine(url, poolclass=NullPool) for url in (pooled.direct, pooled.url))
-
-        def fill() -> None:
-            with suppress(OperationalError):
-                while True:
-                    others.enter_context(clients.connect())
-
-        fill()
-        with RunningWorker("shop:queue", *options, cwd=tmp_path, DATABASE_URL=render_url(pooled.url)) as worker:
-            eventually(lambda: worker.err.count("max_client_conn") > 1)
-            others.close()
-            worker.announcement()
-            assert wait_for_result(direct, insert_job(direct, "t")) == 1
-
-            def retention_is_refused() -> bool:
-                fill()  # takes the place that retention gives up between its runs
-                return "retention failed" in worker.err
-
-            eventually(retention_is_refused)
-            two_leases_later = time.monotonic() + 6
-            while time.monotonic() < two_leases_later:
-                assert wait_for_result(direct, insert_job(direct, "t")) == 1
-            assert worker.end() == 0

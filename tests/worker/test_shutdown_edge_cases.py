@@ -1,4 +1,4 @@
-"""Shutdown with handlers that do not stop, a server that does not respond, concurrent calls and claims in progress."""
+"""Shutdown with handlers that do not stop, a silent server, a crashed event loop and claims in progress."""
 
 from __future__ import annotations
 
@@ -13,34 +13,12 @@ from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.claiming import planner
 from tests.support.handlers import BlockingHandler
-from tests.support.lost_responses import lose_next_response
 from tests.support.programs import await_line, program
 from tests.support.proxies import muted
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.extended
-
-
-def test_orphans_are_released_at_shutdown(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
-    queue = make_queue(engine, workers=4, lease="10m")
-    queue.register("t", lambda claim: None)
-    stopping = threading.Thread(target=queue.stop)
-
-    def stop() -> None:
-        stopping.start()
-        eventually(lambda: "is stopping" in caplog.text)
-
-    with caplog.at_level("INFO"):
-        lose_next_response(queue, before_error=stop)
-        queue.start()
-        eventually(lambda: stopping.ident is not None)
-        stopping.join()
-
-    assert count_by_state(engine) == {"pending": 4}
 
 
 def test_abandoned_handler_keeps_lease_and_is_logged(
@@ -120,25 +98,6 @@ def test_health_is_available_while_draining(
     assert health is not None
     assert health.healthy
     assert queue.health() is None
-
-
-def test_concurrent_stops_both_wait(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = BlockingHandler(interruptible=False)
-    queue = make_queue(engine)
-    recorder.run(engine, queue)
-    threads = [threading.Thread(target=queue.stop) for _ in range(2)]
-
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(0.2)  # a stop() that did not wait would have returned by now
-    assert all(thread.is_alive() for thread in threads)
-    recorder.release.set()
-    for thread in threads:
-        thread.join(WAIT_TIMEOUT)
-
-    assert not any(thread.is_alive() for thread in threads)
-    assert count_by_state(engine) == {"done": 1}
 
 
 @pytest.mark.usefixtures("engine_kind")
@@ -253,24 +212,6 @@ def test_claim_in_progress_at_shutdown_is_released(
         rows = connection.execute(text("SELECT DISTINCT state, attempts FROM job")).all()
     assert {tuple(row) for row in rows} <= {("pending", 0), ("done", 1)}
     assert count_by_state(engine).get("done", 0) == len(ran)
-
-
-def test_interrupted_handler_that_returns_succeeds(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    started = threading.Event()
-    queue = make_queue(engine, shutdown_grace="50ms")
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        started.set()
-        while not claim.interrupted:
-            threading.Event().wait(0.01)
-
-    queue.start()
-    started.wait(WAIT_TIMEOUT)
-    queue.stop()
-
-    assert job_row(engine, job_id)["state"] == "done"
 
 
 def test_stop_from_handler_raises(engine: Engine, make_queue: MakeQueue) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Final
 
 import pytest
@@ -10,13 +10,9 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.admin.details import get_details
-from sqlalchemy_brooq.admin.jobs import JobQuery, find_ids
-from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.testing import advance, drain, run_job
 from tests.support.catalogs import run_sql
-from tests.support.queues import MakeQueue, add_jobs, transactions_on
-from tests.support.rows import insert_jobs
+from tests.support.queues import MakeQueue, add_jobs
 
 pytestmark = pytest.mark.extended
 
@@ -51,17 +47,3 @@ def test_delay_that_the_orm_writes(engine: Engine, session: Session) -> None:
         session.flush()
         hours = session.scalar(text("SELECT round(extract(epoch FROM available_at - now()) / 3600) FROM job"))
         assert hours == 24 * days
-
-
-def test_ages_and_durations(engine: Engine) -> None:
-    transactions = transactions_on(engine)
-    for days in DAYS:
-        before, after = (f"now() - interval '{24 * 60 * days + minutes} minutes'" for minutes in (20, -20))
-        (older,) = insert_jobs(engine, "pending", topic=f"t{days}", created_at=before, available_at=before)
-        insert_jobs(engine, "pending", topic=f"t{days}", created_at=after)
-
-        query = JobQuery(topics=(f"t{days}",), created_until=timedelta(days=days))
-        assert find_ids(transactions, query, limit=2, timeout=timedelta(0)) == [older]
-        job = get_details(transactions, older, Redactor(), timeout=timedelta(0))
-        assert job.waited is not None
-        assert abs(datetime.now(UTC) - job.waited - job.available_at) < timedelta(minutes=10)

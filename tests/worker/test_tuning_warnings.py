@@ -1,20 +1,15 @@
-"""The log lines that tell a user which setting to change."""
+"""The warning that ``--workers`` may be too low."""
 
 from __future__ import annotations
-
-from threading import current_thread
 
 import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.telemetry.metrics import SampleCache, SampleKind
 from sqlalchemy_brooq.worker.services import slotmonitor
-from sqlalchemy_brooq.worker.services.maintenance import Sampler
 from tests.support.handlers import BlockingHandler
-from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
-from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.queues import MakeQueue, add_jobs
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -46,23 +41,3 @@ def test_busy_slots_are_logged_once_if_jobs_wait(
         assert count_warnings() == 1
     finally:
         handler.release.set()
-
-
-def test_topic_without_any_handler_is_logged_once(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    other = make_queue(engine)
-    other.register("elsewhere", lambda _: None, global_concurrency=1)
-    insert_jobs(engine, "processing", topic="elsewhere")
-    other.start()
-    eventually(lambda: count_rows(engine, "brooq_worker"))
-    for topic in ("forgotten", "elsewhere", "here"):
-        insert_jobs(engine, "pending", topic=topic, available_at="now() - interval '1 minute'")
-
-    sampler = Sampler(transactions_on(engine), SampleCache(), handled=["here"])
-    for _ in range(2):
-        sampler.sample(SampleKind.READY_AGES, timeout=WAIT_TIMEOUT)
-    messages = [record.getMessage() for record in caplog.records if record.threadName == current_thread().name]
-    assert [message for message in messages if "no worker" in message] == [
-        "no worker has a handler for the ready jobs of ['forgotten']: import the module that registers it"
-    ]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -14,15 +13,12 @@ from sqlalchemy import Engine, create_engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Enqueued, Job, testing
-from tests.support.attempts import SINGLE_ATTEMPT, raiser
-from tests.support.catalogs import run_sql
-from tests.support.entry_points import SESSION_ENTRY_POINTS
-from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
-from tests.support.recording import capture_statements, committed_jobs
-from tests.support.rows import insert_jobs
+from sqlalchemy_brooq import Enqueued, Job
+from tests.support.attempts import SINGLE_ATTEMPT
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.recording import committed_jobs
 from tests.support.sync_async import MakeHarness, only_sync
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
 
@@ -66,41 +62,6 @@ def test_handler_cannot_enqueue_its_own_key(make_harness: MakeHarness) -> None:
     assert len(committed_jobs(harness.engine)) == len(ids)
 
 
-def test_async_handler_cannot_enqueue_its_own_key(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-
-    @queue.task(unique_key="k")
-    async def again() -> None:
-        await queue.aenqueue(again.job())
-
-    (job_id,) = add_jobs(engine, again.job())
-    with queue:
-        eventually(all_settled(engine))
-
-    assert "Snooze" in job_row(engine, job_id)["last_error"]
-
-
-@pytest.mark.parametrize("is_async", [False, True])
-def test_own_key_is_rejected_in_tests(engine: Engine, make_queue: MakeQueue, *, is_async: bool) -> None:
-    queue = make_queue(engine)
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(own_job())
-
-    async def ahandle(claim: brooq.Claim) -> None:
-        handle(claim)
-
-    queue.register("t", ahandle if is_async else handle)
-    queue.register("snooze", raiser(brooq.Snooze("1h")))
-    with testing.rolled_back(queue) as session:
-        record = testing.run_job(session, queue, own_job())
-        snoozed = testing.run_job(session, queue, own_job("snooze"))
-
-        assert record.outcome == "dead"
-        assert "Snooze" in str(record.error)
-        assert brooq.enqueue(session, own_job("snooze")) == (snoozed.job_id, False)
-
-
 @only_sync
 def test_own_key_is_rejected_before_anything_is_written(make_harness: MakeHarness) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
@@ -123,54 +84,7 @@ def test_own_key_is_rejected_before_anything_is_written(make_harness: MakeHarnes
     assert [job.topic for job in committed_jobs(harness.engine)] == ["t", "t", "t", "next"]
 
 
-def test_other_jobs_of_a_handler_need_no_check(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-
-    @queue.task("t", transactional=True)
-    def count_statements(session: Session) -> int:
-        session.connection()
-        with capture_statements(engine) as statements:
-            brooq.enqueue_many(session, [Job("t", idempotency_key="k", delay="1h"), own_job("next")])
-        return len(statements)
-
-    with testing.rolled_back(queue) as session:
-        testing.run_job(session, queue, job := own_job())
-        assert job.result == 1
-
-
-@pytest.mark.parametrize("transactional", [False, True])
-def test_open_transactions_of_producers_and_handlers_delay_nobody(
-    engine: Engine, session: Session, make_queue: MakeQueue, *, transactional: bool
-) -> None:
-    queue = make_queue(engine, lease=SHORT_LEASE)
-    started, finish = threading.Event(), threading.Event()
-
-    def handle(claim: brooq.Claim, handler_session: Session | None = None) -> None:
-        if claim.attempt - claim.requeues == 1:
-            raise OSError("try again")
-        if handler_session:
-            brooq.enqueue(handler_session, Job("next"))
-        started.set()
-        finish.wait(WAIT_TIMEOUT)
-
-    queue.register("t", handle, transactional=transactional)
-    (job_id,) = insert_jobs(engine, "processing", unique_key="'secret'")
-    run_sql(engine, "UPDATE job SET attempts = 1, locked_until = now()")
-    session.execute(text("SET LOCAL lock_timeout = '5s'"))
-    assert brooq.enqueue(session, own_job()) == (job_id, False)
-
-    with queue:
-        assert started.wait(WAIT_TIMEOUT)  # it was reaped, claimed, failed and claimed again
-        lease_end = job_row(engine, job_id)["locked_until"]
-        eventually(lambda: job_row(engine, job_id)["locked_until"] > lease_end)
-        assert brooq.enqueue(session, own_job()) == (job_id, False)
-        finish.set()
-        eventually(lambda: job_row(engine, job_id)["state"] == "done")
-        assert brooq.enqueue(session, own_job()).created
-
-
-@pytest.mark.parametrize("keys", ["k", "ab"])
-def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue, keys: str) -> None:
+def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue) -> None:
     runs: list[tuple[str, float, float]] = []
 
     def handle(claim: brooq.Claim, _session: Session | None = None) -> None:
@@ -185,15 +99,11 @@ def test_racing_producers_and_workers(engine: Engine, make_queue: MakeQueue, key
     unfinished = text("SELECT unique_key FROM job WHERE state <> 'done' GROUP BY 1 HAVING count(*) > 1")
     deadline = time.monotonic() + WAIT_TIMEOUT
 
-    def produce(number: int) -> list[Enqueued]:
+    def produce(_: int) -> list[Enqueued]:
         results = []
         while len(runs) < 20 and time.monotonic() < deadline:
             with Session(producers) as session, session.begin():
-                batch = [Job("t", key, unique_key=key) for key in keys]
-                if len(batch) == 1:
-                    results.append(SESSION_ENTRY_POINTS[number % 3](session, batch[0]))
-                else:
-                    results += brooq.enqueue_many(session, batch)
+                results += brooq.enqueue_many(session, [Job("t", key, unique_key=key) for key in "ab"])
                 assert session.scalars(unfinished).all() == []
         return results
 

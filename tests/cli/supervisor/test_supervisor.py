@@ -10,11 +10,7 @@ import pytest
 from sqlalchemy_brooq.cli.supervisor.parent import _describe_exit
 from tests.support.commands import http_get
 from tests.support.processes import is_alive
-from tests.support.supervisors import (
-    GRACEFUL_WORKER,
-    RunningSupervisor,
-    all_exited,
-)
+from tests.support.supervisors import GRACEFUL_WORKER, RunningSupervisor, all_exited
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 

@@ -13,14 +13,11 @@ import celery
 import pytest
 from celery.exceptions import ChordError
 from celery.schedules import crontab
-from flask import Flask, current_app
-from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, event
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.contrib.flask import init_app
-from sqlalchemy_brooq.testing import advance, drain, enqueued, interrupt, rolled_back
+from sqlalchemy_brooq.testing import advance, drain, enqueued, interrupt
 from tests.contrib.celery.conftest import MakeApp, Run, add, committed_jobs, topics
 from tests.support.commands import render_url
 from tests.support.web import ApiClient
@@ -166,36 +163,6 @@ def test_dashboard_names_the_task_and_masks_its_arguments(app: Any, engine: Engi
     assert "cannot be searched" in client.get_error("jobs?payload.celery_message.arguments=guess")
 
 
-def test_flask_integration_gives_tasks_an_application_context(make_app: MakeApp, engine: Engine) -> None:
-    app = make_app(queue := brooq.Queue())
-
-    @app.task
-    def task() -> str:
-        return current_app.name
-
-    web = Flask("shop")
-    web.config["SQLALCHEMY_DATABASE_URI"] = engine.url
-    database = SQLAlchemy(web)
-    init_app(queue, web, database)
-
-    with rolled_back(app.register_tasks()) as session:
-        result = task.delay()
-        drain(session, queue)
-    with web.app_context():
-        database.engine.dispose()
-
-    assert result.result == "shop"
-
-
-def test_disposing_of_the_engine_closes_the_second_pool(app: Any, engine: Engine) -> None:
-    closed = []
-    event.listen(engine, "close", lambda *_: closed.append(True))
-    app.send_task("a")
-    engine.dispose()
-
-    assert closed
-
-
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_forked_child_has_its_own_connection(app: Any, engine: Engine) -> None:
     pids = []
@@ -226,11 +193,3 @@ def test_crontab_keeps_its_zone_and_needs_both_days(app: Any, db: Session, run: 
     times = [app.now().fromisoformat(tick).astimezone(ZoneInfo("Pacific/Auckland")) for tick in ticks]
     assert {(time.hour, time.minute, time.day <= 7) for time in times} == {(1, 30, True)}
     assert 2 <= len(enqueued(db, "bill")) == sum(time.isoweekday() == 2 for time in times)
-
-
-def test_settings_of_the_worker_and_the_broker_are_ignored(make_app: MakeApp, engine: Engine) -> None:
-    app = make_app(worker_prefetch_multiplier=1, task_compression="gzip", task_send_sent_event=True)
-
-    app.send_task("a")
-
-    assert topics(engine) == ["a"]

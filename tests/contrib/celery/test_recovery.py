@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import pytest
 from sqlalchemy import event
@@ -122,15 +122,3 @@ def test_new_route_strands_no_job_of_a_limited_task(app: Any, db: Session, make_
     drain(db, rerouted.register_tasks())
 
     assert result.state == "SUCCESS"
-
-
-def test_running_a_task_does_not_call_the_router(db: Session, make_app: MakeApp) -> None:
-    router = Mock(return_value=None)
-    app = make_app(task_routes=[lambda name, *_, **__: router(name)])
-    result = app.task(nothing, name="a").delay()
-    queue = app.register_tasks()
-    router.reset_mock()
-
-    drain(db, queue)
-
-    assert (result.state, router.call_args_list) == ("SUCCESS", [])

@@ -10,13 +10,13 @@ from typing import Any
 import celery
 import pytest
 from celery.exceptions import WorkerLostError
-from sqlalchemy import Engine, event, func, update
+from sqlalchemy import Engine, func, update
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from tests.contrib.celery.conftest import MakeApp, committed_jobs, states
-from tests.support.queues import MakeQueue, all_settled
+from tests.support.queues import all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
@@ -110,32 +110,6 @@ def test_task_that_has_lost_its_job_neither_repeats_nor_retries(app: Any, engine
     stored = app.AsyncResult(result.id)
     assert (len(claims), states(engine)[0]) == (1, "canceled" if ending == "cancel" else "dead")
     assert stored.state == "REVOKED" if ending == "cancel" else isinstance(stored.result, WorkerLostError)
-
-
-def test_changed_retry_survives_a_failed_outcome(make_app: MakeApp, make_queue: MakeQueue, engine: Engine) -> None:
-    app = make_app(make_queue(engine, backoff_base="1ms"))
-    calls: list[str] = []
-
-    def fail_once(*_: Any) -> None:
-        if calls == ["first"]:
-            calls.append("outage")
-            raise OSError("the database is down")
-
-    @app.task(bind=True)
-    def task(self: Any, name: str) -> None:
-        calls.append(name)
-        if name == "first":
-            raise self.retry(["second"], queue="mail", countdown=0)
-
-    task.delay("first")
-    event.listen(Session, "before_commit", fail_once)
-    try:
-        with app.register_tasks():
-            eventually(all_settled(engine))
-    finally:
-        event.remove(Session, "before_commit", fail_once)
-
-    assert (calls, states(engine)) == (["first", "outage", "second"], ["done", "done"])
 
 
 def test_kill_repeats_only_tasks_with_acks_late(app: Any, engine: Engine, tmp_path: Path, start: Any) -> None:

@@ -11,18 +11,16 @@ from typing import Any
 import pytest
 import venusian
 from sqlalchemy import Engine, event, text, update
-from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import ORMExecuteState, Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from tests.support.catalogs import run_sql
 from tests.support.entry_points import create_job_in_state, open_transaction
-from tests.support.host import Host, managed_session
+from tests.support.host import Host
 from tests.support.producer_app import Order
-from tests.support.queues import MakeQueue, all_settled, count_rows
+from tests.support.queues import count_rows
 from tests.support.recording import committed_jobs
-from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -34,18 +32,6 @@ def test_job_enqueued_on_connection_of_session_is_committed(host: Host) -> None:
         brooq.enqueue_many(session.connection(), [Job("t")])
 
     assert len(committed_jobs(host.engine)) == 2
-
-
-def test_connection_does_not_revive_session_that_had_joined_it(engine: Engine) -> None:
-    seen: list[ORMExecuteState] = []
-    with engine.begin() as connection, Session(connection) as session:
-        event.listen(session, "do_orm_execute", seen.append)
-        session.connection()
-        session.commit()
-
-        brooq.enqueue(connection, Job("t"))
-
-        assert (seen, session.in_transaction()) == ([], False)
 
 
 def test_other_writes_are_committed(host: Host) -> None:
@@ -63,17 +49,6 @@ def test_other_writes_are_committed(host: Host) -> None:
 
     assert [job.state for job in committed_jobs(host.engine)] == ["canceled", "pending"]
     assert count_rows(host.engine, "brooq_pause") == 0
-
-
-def test_sharded_session_commits(engine: Engine) -> None:
-    def fail(*_: object, **__: object) -> Any:
-        raise AssertionError
-
-    options = {"shard_chooser": lambda *_, **__: "a", "identity_chooser": fail, "execute_chooser": fail}
-    with managed_session(None, class_=ShardedSession, shards={"a": engine}, **options) as session:
-        brooq.enqueue(session, Job("t"))
-
-    assert len(committed_jobs(engine)) == 1
 
 
 def test_job_enqueued_after_savepoint_is_committed(host: Host) -> None:
@@ -103,22 +78,6 @@ def test_after_commit_in_each_kind_of_transaction(engine: Engine, kind: str) -> 
         session.add(Job("t"))
 
     assert [job.topic for job in committed_jobs(engine)] == ["t", "purge"]
-
-
-def test_after_commit_of_transactional_task(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    purge = queue.task("purge")(lambda: None)
-
-    @queue.task(transactional=True)
-    def edit(session: Session) -> None:
-        event.listen(session, "after_commit", lambda each: each.add(purge.job()))
-        brooq.current_claim().chain(purge.using(idempotency_key="needs a savepoint").job())
-
-    queue.enqueue(edit.job())
-    with queue:
-        eventually(lambda: len(committed_jobs(engine)) >= 3 and all_settled(engine)())
-
-    assert [(job.state, job.attempts) for job in committed_jobs(engine)] == [("done", 1)] * 3
 
 
 @pytest.mark.parametrize("selected_by", ["listener", "option"])

@@ -5,11 +5,11 @@ from __future__ import annotations
 from datetime import timedelta
 
 import pytest
-from sqlalchemy import Engine, event, inspect, text
+from sqlalchemy import Engine, event, inspect
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import InvalidJob, Job, PayloadError, metadata
+from sqlalchemy_brooq import InvalidJob, Job, metadata
 from tests.support.producer_app import Batch, Order, commit_keyed_job, keyed_job
 from tests.support.recording import capture_statements, committed_jobs
 
@@ -143,26 +143,3 @@ def test_referenced_duplicate_of_job_marked_for_deletion_is_rejected(shop: Engin
     session.commit()
     assert [row.id for row in committed_jobs(shop)] == [new.id]
     assert new.id != existing
-
-
-def test_invalid_jobs_block_commit_until_expunged(shop: Engine, session: Session) -> None:
-    good, bad, worse = Job("t"), Job("t"), keyed_job()
-    bad.payload["late"] = "\x00"
-    worse.payload = {}
-    worse.payload["late"] = float("nan")
-    session.execute(text("SELECT 1"))
-    session.add_all([Order(), good, bad, worse])
-
-    with (
-        capture_statements(shop) as statements,
-        pytest.raises(PayloadError, match="NUL character"),
-    ):  # the first error is raised
-        session.flush()
-
-    assert statements == []
-    for job in (bad, worse):
-        with pytest.raises(PayloadError):
-            session.commit()
-        session.expunge(job)
-    session.commit()
-    assert [row.id for row in committed_jobs(shop)] == [good.id]

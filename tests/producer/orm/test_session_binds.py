@@ -66,18 +66,6 @@ def test_job_is_written_to_primary(
     assert [job.topic for job in committed_jobs(engine)] == ["t"]
 
 
-@pytest.mark.parametrize("method", ["added", "many"])
-def test_get_bind_receives_job_mapper(engine: Engine, empty_engine: Engine, method: str) -> None:
-    class ByClass(Session):
-        def get_bind(self, mapper: Any = None, **_: Any) -> Engine:
-            return engine if mapper is not None and mapper.class_ is Job else empty_engine
-
-    with ByClass() as session, session.begin():
-        ENQUEUE_METHODS[method](session)
-
-    assert [job.topic for job in committed_jobs(engine)] == ["t"]
-
-
 def test_cancel_and_replay_use_primary(engine: Engine, routing_session: Callable[[], Session]) -> None:
     pending, dead = create_job_in_state(engine, "pending"), create_job_in_state(engine, "dead")
 

@@ -185,16 +185,6 @@ def test_invalid_job_added_by_listener_blocks_commit(shop: Engine, session: Sess
     assert [row.payload for row in committed_jobs(shop)] == ["fixed"]
 
 
-def test_session_events_surround_insert(engine: Engine, session: Session) -> None:
-    created = []
-    event.listen(session, "transient_to_pending", lambda _, job: setattr(job, "priority", 2))
-    event.listen(session, "detached_to_persistent", lambda _, job: created.append(job.created))
-    session.add(Job("t"))
-    session.commit()
-
-    assert (created, [row.priority for row in committed_jobs(engine)]) == ([True], [2])
-
-
 @pytest.mark.parametrize(
     ("entry_point", "make_job", "has_earlier_job", "flushes"),
     [

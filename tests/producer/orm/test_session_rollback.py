@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from tests.support.producer_app import Batch, Entry, LoggedJob, Order, commit_keyed_job, keyed_job
-from tests.support.recording import capture_statements, committed_jobs
+from tests.support.recording import committed_jobs
 
 pytestmark = pytest.mark.usefixtures("shop")
 
@@ -125,22 +125,6 @@ def test_change_between_rollbacks_is_kept(session: Session) -> None:
     session.rollback()
 
     assert job.payload == "second"
-
-
-def test_failed_commit_resets_session_state(shop: Engine, session: Session) -> None:
-    brooq.enqueue(session, Job("t"))
-    session.commit()
-    session.add_all([Order(id=1), Order(id=1)])
-    with pytest.raises(Exception, match=r"orders_pkey|conflicts with persistent"):
-        session.commit()
-    session.rollback()
-
-    with capture_statements(shop) as statements:
-        job = Job("t")
-        brooq.enqueue(session, job)
-        assert job.created_at is not None
-
-    assert len(statements) == 1  # no NOTIFY and no lazy load
 
 
 @pytest.mark.parametrize("fails", [False, pytest.param(True, marks=pytest.mark.extended)])

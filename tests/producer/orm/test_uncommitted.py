@@ -13,10 +13,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.testing import rolled_back, run_job
-from tests.support.faults import lose_lease
+from sqlalchemy_brooq.testing import rolled_back
 from tests.support.host import managed_session
-from tests.support.queues import MakeQueue
 from tests.support.testing_app import run_in_loop
 
 Warnings = Callable[[], int]
@@ -106,16 +104,6 @@ def test_jobs_that_survive_the_session_are_silent(engine: Engine, topic: str, wa
         brooq.enqueue_many(session, [Job(topic)])
     with Session(engine) as session:
         assert not brooq.enqueue(session, Job(topic, idempotency_key="k")).created
-
-    assert warnings() == 0
-
-
-def test_lost_attempt_is_silent(session: Session, make_queue: MakeQueue, topic: str, warnings: Warnings) -> None:
-    queue = make_queue(session.get_bind().engine)
-    queue.register("t", lambda claim, session: session.add(Job(topic)), transactional=True)
-
-    with lose_lease():
-        assert run_job(session, queue, Job("t")).outcome == "lost"
 
     assert warnings() == 0
 

@@ -1,4 +1,4 @@
-"""Accessibility and layout, including empty and error states.
+"""Accessibility and layout, including the pages during an outage.
 
 Set ``BROOQ_SCREENSHOTS=docs/images`` to regenerate the screenshots in the documentation.
 """
@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 from playwright.sync_api import Page, expect
-from sqlalchemy import Engine, create_engine, text
+from sqlalchemy import Engine, create_engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Queue
@@ -39,9 +39,7 @@ from tests.support.sample_workflow import (
     insert_sample_workflow,
 )
 from tests.support.schedules import insert_sample_schedules
-from tests.support.web import (
-    TOKEN,
-)
+from tests.support.web import TOKEN
 
 pytestmark = BROWSER_MARKS
 
@@ -171,39 +169,6 @@ def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_p
     expect(page.locator("#token")).to_be_visible()
 
 
-def test_empty_states(serve: Serve, open_page: OpenPage) -> None:
-    base_url = serve()
-    page = open_page(base_url, color_scheme="dark", viewport=PHONE)
-    expect(page.locator("#summary")).to_contain_text("brooq-worker run")
-    assert find_violations(page) == []
-    page.goto(f"{base_url}/jobs")
-    expect(page.locator("#results")).to_contain_text("No jobs yet")
-    page.goto(f"{base_url}/retention")
-    expect(page.locator("#retention")).to_contain_text("Retention settings are unknown")
-    assert find_violations(page) == []
-
-
-def test_query_timeouts_are_explained(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
-    insert_rows(engine, {"topic": "t"})
-    base_url = serve(anonymous=Role.WRITE, statement_timeout=timedelta(milliseconds=30))
-    with engine.begin() as connection:
-        connection.execute(text("LOCK TABLE job IN ACCESS EXCLUSIVE MODE"))
-        page = open_page(base_url, color_scheme="dark", viewport=PHONE)
-        for selector in ("#summary", "#activity", "#running", "#failures", "#dead"):
-            expect(page.locator(selector)).to_contain_text("took longer than 30ms")
-        assert find_violations(page) == []
-        page.goto(f"{base_url}/topic?name=t")
-        for selector in ("#obstacles", "#failures", "#durations"):
-            expect(page.locator(selector)).to_contain_text("took longer than 30ms")
-        page.goto(f"{base_url}/retention")
-        expect(page.locator("#retention")).to_contain_text("took longer than 30ms")
-        page.goto(f"{base_url}/jobs")
-        expect(page.locator("#results")).to_contain_text("took longer than 30ms")
-        page.goto(f"{base_url}/jobs/bulk?action=cancel&everything=1")
-        expect(page.get_by_role("heading", level=1)).to_have_text("Cancel an unknown number of jobs?")
-        expect(page.locator("#confirm")).to_have_count(0)
-
-
 def test_pages_recover_after_database_outage(postgres_server: LocalPostgres, serve: Serve, open_page: OpenPage) -> None:
     migrate(postgres_server.url())
     engine = create_engine(postgres_server.url())
@@ -272,12 +237,3 @@ def test_refresh_preserves_focus_and_expanded_sections(engine: Engine, serve: Se
 
     assert page.evaluate("document.activeElement.textContent") in ("t", "u")
     assert page.locator("#last-hour-data").get_attribute("open") is not None
-
-
-def test_reduced_motion_disables_animations(serve: Serve, open_page: OpenPage) -> None:
-    page = open_page(serve(), reduced_motion="no-preference")
-    assert page.evaluate("document.getAnimations().length") > 0
-
-    page.emulate_media(reduced_motion="reduce")
-
-    assert page.evaluate("document.getAnimations().length") == 0

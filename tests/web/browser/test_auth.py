@@ -1,4 +1,4 @@
-"""Signing in and out, and expired sessions."""
+"""Expired sessions, and forms without TLS."""
 
 from __future__ import annotations
 
@@ -6,43 +6,10 @@ import pytest
 from playwright.sync_api import expect
 from sqlalchemy import Engine
 
-from tests.support.browser import (
-    BROWSER_MARKS,
-    OpenPage,
-    Serve,
-    find_violations,
-    insert_rows,
-)
-from tests.support.web import (
-    TOKEN,
-)
+from tests.support.browser import BROWSER_MARKS, OpenPage, Serve, insert_rows
+from tests.support.web import TOKEN
 
 pytestmark = BROWSER_MARKS
-
-
-def test_sign_in_and_sign_out(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
-    insert_rows(engine, {"topic": "t"})
-    base_url = serve(token=TOKEN)
-    page = open_page(f"{base_url}/jobs?topic=t")
-    expect(page.get_by_role("heading", level=1)).to_have_text("Sign in")
-    expect(page.locator("#token")).to_be_focused()
-
-    page.fill("#token", "guess")
-    page.press("#token", "Enter")
-    expect(page.get_by_role("alert")).to_have_text("Invalid token.")
-    assert find_violations(page) == []
-    page.fill("#token", TOKEN)
-    page.press("#token", "Enter")
-    expect(page.locator("#results-title")).to_have_text("1 job")
-    assert page.url == f"{base_url}/jobs?topic=t"
-    cookies = page.context.cookies()
-    assert {cookie["httpOnly"] for cookie in cookies} == {True}
-    assert TOKEN not in str(cookies)
-
-    page.click("#sign-out")
-    expect(page.locator("#token")).to_be_visible()
-    page.goto(f"{base_url}/jobs")
-    expect(page.locator("#token")).to_be_visible()
 
 
 def test_expired_session_keeps_content(

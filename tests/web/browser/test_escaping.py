@@ -10,15 +10,7 @@ from uuid import uuid4
 from playwright.sync_api import Page, expect
 from sqlalchemy import Engine
 
-from tests.support.browser import (
-    BROWSER_MARKS,
-    DESKTOP,
-    PHONE,
-    OpenPage,
-    Serve,
-    find_violations,
-    insert_rows,
-)
+from tests.support.browser import BROWSER_MARKS, DESKTOP, PHONE, OpenPage, Serve, find_violations, insert_rows
 from tests.support.incident import failed_attempt, insert_steps, insert_worker
 
 pytestmark = BROWSER_MARKS

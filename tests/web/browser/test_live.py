@@ -1,10 +1,11 @@
-"""Live updates of the page of a job."""
+"""Live updates, and the selections and input that they must not disturb."""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from typing import Any
 from uuid import UUID
 
@@ -14,12 +15,11 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from tests.support.browser import (
-    BROWSER_MARKS,
-    OpenPage,
-    Serve,
-)
+from sqlalchemy_brooq.web import Role
+from tests.support.browser import BROWSER_MARKS, OpenPage, Serve, insert_rows
+from tests.support.incident import update_job
 from tests.support.queues import fast_config
+from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT
 
 pytestmark = BROWSER_MARKS
@@ -126,17 +126,64 @@ def test_pause_and_resume(engine: Engine, serve: Serve, open_page: OpenPage) -> 
     expect(page.locator("#live-status")).to_have_text("Live")
 
 
-def test_hidden_tab_does_not_poll(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
-    job_id = enqueue(engine)
-    page = open_page(f"{serve()}/jobs/{job_id}")
-    install_fake_clock(page)
-    page.evaluate("Object.defineProperty(document, 'hidden', {get: () => window.isHidden, configurable: true})")
-    page.evaluate("window.isHidden = true")
-    requests: list[str] = []
-    page.on("request", lambda request: requests.append(request.url))
+def listed_ids(page: Page) -> list[str]:
+    page.wait_for_load_state()
+    ids: list[str] = page.locator("[id^=select-]:not(#select-all)").evaluate_all("boxes => boxes.map(box => box.value)")
+    return ids
 
-    assert advance_clock(page, requests) == [page.url]
 
-    with page.expect_request("**/part"):
-        page.evaluate("window.isHidden = false; document.dispatchEvent(new Event('visibilitychange'))")
-    expect(page.locator("#live-status")).to_have_text("Live")
+def test_replay_selected_jobs(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    insert_rows(engine, *({"topic": "t", "state": "dead", "attempts": 1} for _ in range(3)))
+    page = open_page(f"{serve()}/jobs?state=dead")
+    jobs = listed_ids(page)
+    page.check(f"#select-{jobs[0]}")
+    page.check(f"#select-{jobs[2]}")
+    expect(page.locator("#live-status")).to_have_text("Paused while jobs are selected")
+    expect(page.locator("#cancel-selected")).to_be_hidden()
+
+    page.click("#replay-selected")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Replay 2 jobs?")
+    page.click("#confirm")
+    expect(page.get_by_role("heading", level=1)).to_have_text("2 jobs replayed")
+    with engine.connect() as connection:
+        replayed = connection.execute(text("SELECT meta->>'replays' FROM job WHERE state = 'pending'")).scalars().all()
+    assert sorted(replayed) == sorted([jobs[0], jobs[2]])
+
+    page.click("#back")
+    page.check("#select-all")
+    page.click("#replay-selected")
+    page.click("#confirm")
+    expect(page.get_by_role("heading", level=1)).to_have_text("1 job replayed")
+    expect(page.locator("dl")).to_contain_text("already replayed")
+
+
+def test_retry_by_error_text_and_cancel_with_reason(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    later = "now() + interval '1 h'"
+    (job_id,) = insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 502'")
+    insert_jobs(engine, "failed", available_at=later, last_error="'HTTPError: 402'")
+    page = open_page(serve(anonymous=Role.WRITE, statement_timeout=timedelta(seconds=20)) + "/jobs")
+
+    page.click("#filter-more-summary")
+    page.fill("#filter-error", "502")
+    page.click("#filter-submit")
+    expect(page.locator("#results .id")).to_have_count(1)
+    page.check("#select-all")
+    page.click("#retry-matching")
+    page.click("#confirm")
+    expect(page.locator("h1")).to_have_text("1 job made ready")
+    page.click("#back")
+    page.locator("#results .id").click()
+
+    page.click("#cancel")
+    page.fill("#cancel-reason", "<b>duplicate</b>")
+    page.click("#confirm")
+    expect(page.locator("#attribution-canceled")).to_contain_text("(<b>duplicate</b>)")
+
+    page.fill("#replay-reason", "not a duplicate")
+    page.locator("#replay-reason").blur()
+    update_job(engine, job_id, progress={"done": 3, "total": 4, "message": None})
+    page.wait_for_load_state()  # for htmx
+    page.evaluate("htmx.trigger('#job', 'brooq:refresh')")
+    expect(page.locator("#job")).to_contain_text("3 of 4")
+    page.click("#replay")
+    expect(page.locator("#attribution-enqueued")).to_contain_text("(not a duplicate)")

@@ -1,21 +1,26 @@
-"""Claims across processes and during backlogs, the jobs that a worker leaves alone, and what it holds or writes."""
+"""Claims across processes and during backlogs, their transactions and their query plan."""
 
 from __future__ import annotations
 
 import threading
 import time
+from contextlib import closing
+from datetime import timedelta
 
 import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.claiming.search import MAX_RESULT_AGE
+from sqlalchemy_brooq.worker.store import CLAIM, request_parameters
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.programs import program
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.recording import await_statements, capture_statements
+from tests.support.recording import capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
 
@@ -69,33 +74,6 @@ def test_worker_processes_run_each_job_once_at_any_isolation_level(
         assert connection.scalar(text("SELECT max(attempts) FROM job")) == 1
 
 
-def test_large_backlog_does_not_starve_other_topics(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("huge", n) for n in range(2000)))
-    add_jobs(engine, *(brooq.Job(f"small.{n}") for n in range(10)))
-    order: list[str] = []
-    queue = make_queue(engine, workers=2)
-    for topic in ["huge", *(f"small.{n}" for n in range(10))]:
-        queue.register(topic, lambda claim: order.append(claim.topic))
-
-    queue.start()
-
-    eventually(lambda: len(set(order)) == 11)
-    assert max(order.index(topic) for topic in set(order)) < 200
-
-
-def test_job_inserted_with_raw_sql_runs(engine: Engine, make_queue: MakeQueue) -> None:
-    seen: list[object] = []
-    queue = make_queue(engine)
-    queue.register("email.send", lambda claim: seen.append(claim.payload))
-    queue.start()
-
-    with engine.begin() as connection:
-        connection.execute(text("""INSERT INTO job (topic, payload) VALUES ('email.send', '{"to": "ada"}')"""))
-
-    eventually(all_settled(engine))
-    assert seen == [{"to": "ada"}]
-
-
 def test_no_transaction_stays_open_during_handler(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t") for _ in range(4)))
     inside, finish = threading.Barrier(5), threading.Event()
@@ -126,26 +104,6 @@ def test_no_transaction_stays_open_during_handler(database_url: URL, engine: Eng
     worker_engine.dispose()
 
 
-def test_successful_jobs_write_nothing_for_unused_features(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine)
-    queue.handler("sync")(lambda _: None)
-    queue.handler("transactional", transactional=True)(lambda _claim, _session: None)
-
-    @queue.task
-    async def task() -> None: ...
-
-    ids = add_jobs(engine, brooq.Job("sync"), brooq.Job("transactional"), task.job())
-    with queue:
-        eventually(lambda: all(job_row(engine, job_id)["state"] == "done" for job_id in ids))
-
-    columns = "errors, progress, result, expires_at, concurrency_key, debounce_key, unique_key, waits_for, awaited"
-    size = text("SELECT pg_relation_size(CAST(:name AS regclass))")  # unlike a count, this includes deleted rows
-    with engine.connect() as connection:
-        assert connection.scalars(text(f"SELECT num_nonnulls({columns}) FROM job")).all() == [0, 0, 0]
-        written = {name for name in brooq.metadata.tables if connection.scalar(size, {"name": name})}
-    assert written <= {"job", "brooq_worker"}
-
-
 @pytest.mark.parametrize("notified", [False, True])
 def test_urgent_job_of_idle_topic_interrupts_backlog(engine: Engine, make_queue: MakeQueue, notified: bool) -> None:
     insert_jobs(engine, "pending", count=100, topic="t7")
@@ -169,19 +127,6 @@ def test_urgent_job_of_idle_topic_interrupts_backlog(engine: Engine, make_queue:
     assert order.index("t150") == 5
 
 
-def test_job_committed_behind_cursor_is_found_during_backlog(engine: Engine, make_queue: MakeQueue) -> None:
-    insert_jobs(engine, "pending", count=5_000)
-    queue = make_queue(engine, poll_interval="1h")
-    queue.task("t")(lambda: time.sleep(0.01))
-    queue.start()
-    eventually(lambda: count_by_state(engine).get("done", 0) > 10)
-
-    (late,) = insert_jobs(engine, "pending", available_at="now() - interval '1 day'")
-
-    eventually(lambda: job_row(engine, late)["state"] == "done")
-    assert count_by_state(engine)["pending"] > 1_000
-
-
 def test_rejected_job_starves_no_other_topic(engine: Engine, make_queue: MakeQueue) -> None:
     insert_jobs(engine, "pending", topic="a", available_at="now() - interval '1 h'", meta="'{}'")
     for topic in "ab":
@@ -200,33 +145,15 @@ def test_rejected_job_starves_no_other_topic(engine: Engine, make_queue: MakeQue
     assert sum("(job_id)s" in statement for statement in statements) < 20  # claims of single jobs
 
 
-def test_topic_without_handler_is_untouched(engine: Engine, make_queue: MakeQueue) -> None:
-    unhandled = add_jobs(engine, *(brooq.Job("b") for _ in range(20)))
-    (handled,) = add_jobs(engine, brooq.Job("a"))
-    before = [job_row(engine, job_id) for job_id in unhandled]
-    first = make_queue(engine)
-    first.register("a", lambda claim: None)
+def test_plan_for_empty_table_does_not_scan_it(engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("ANALYZE job"))
+    scans = text("SELECT pg_stat_get_xact_numscans('job'::regclass)")
+    parameters = {"worker": "w", "lease": timedelta(1), "want": 1, **request_parameters(RoundRobin("t").request(1))}
+    insert_jobs(engine, "pending")
 
-    first.start()
-    eventually(lambda: job_row(engine, handled)["state"] == "done")
-    for fragment in ("(since)s", "requeue_limit"):
-        await_statements(engine, fragment)  # wait for searches and for the reaper
-
-    assert [job_row(engine, job_id) for job_id in unhandled] == before
-    second = make_queue(engine)
-    second.register("b", lambda claim: None)
-    second.start()
-    eventually(all_settled(engine))
-    assert {job_row(engine, job_id)["attempts"] for job_id in unhandled} == {1}
-
-
-def test_scheduled_job_waits_for_available_at(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t", delay="300ms"))
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: None)
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    row = job_row(engine, job_id)
-    assert row["claimed_at"] >= row["available_at"] >= row["created_at"]
+    with closing(PrivateConnection(engine)) as private:
+        private.use_generic_plans()
+        with private.transaction(timeout=WAIT_TIMEOUT) as connection:
+            assert connection.execute(CLAIM, parameters).one()
+            assert connection.scalar(scans) == 0

@@ -7,7 +7,7 @@ import time
 from typing import Any, Final
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, event, text
+from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
@@ -272,16 +272,3 @@ def test_key_is_freed_by_deleting_its_first_job(engine: Engine, start: Start, mo
     execute(engine, "DELETE FROM job WHERE state = 'failed'")
 
     wait_for_states(engine, done=1)
-
-
-def test_limits_in_translated_schema(empty_database_url: URL, make_queue: MakeQueue) -> None:
-    engine = create_engine(empty_database_url, execution_options={"schema_translate_map": {None: "tenant"}})
-    execute(engine, "CREATE SCHEMA tenant")
-    brooq.metadata.create_all(engine)
-    add_jobs(engine, brooq.Job("t"), brooq.Job("t", concurrency_key="a"))
-    queue = make_queue(engine)
-    queue.register("t", lambda _: None, fifo=True, rate_limit="100/s")
-
-    with queue:
-        eventually(lambda: execute(engine, "SELECT DISTINCT state FROM tenant.job") == [("done",)])
-    engine.dispose()

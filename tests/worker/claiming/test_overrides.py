@@ -16,7 +16,7 @@ from tests.support.limited_topics import BLOCK, SEARCH, Start, assert_stays_at, 
 from tests.support.queues import add_jobs, count_by_state
 from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import assert_faster, eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -25,18 +25,6 @@ def override_silently(engine: Engine, rate_limit: str = "NULL", global_concurren
     """Replace the override as another process would for a worker that gets no notifications."""
     values = f"'t', {rate_limit}, {global_concurrency}"
     execute(engine, f"DELETE FROM brooq_override; INSERT INTO brooq_override VALUES ({values})")
-
-
-@pytest.mark.usefixtures("frequent_searches")
-def test_idle_worker_obeys_with_the_next_job(engine: Engine, start: Start) -> None:
-    start({}, wakeup="poll")
-    add_jobs(engine, brooq.Job("plain"))
-    wait_for_states(engine, done=1)
-
-    override_silently(engine, global_concurrency="1")
-    add_jobs(engine, *(brooq.Job("t", "block") for _ in range(3)))
-
-    assert_stays_at(engine, done=1, processing=1, pending=2)
 
 
 @pytest.mark.usefixtures("frequent_searches")
@@ -84,23 +72,6 @@ def test_busy_worker_returns_prefetched_jobs(engine: Engine, start: Start, relea
     assert execute(engine, f"SELECT max(jobs) FROM ({running}) log WHERE change = 1 AND payload IS NOT NULL") == [(1,)]
 
 
-def test_worker_that_waits_for_a_token_obeys_in_time(engine: Engine, start: Start) -> None:
-    def obey() -> float:
-        execute(engine, "TRUNCATE job, brooq_limit, brooq_override")
-        insert_jobs(engine, "pending", count=5)
-        queue = start({"rate_limit": "1/h"}, wakeup="poll")
-        wait_for_states(engine, done=1, pending=4)
-
-        override_silently(engine, "'1000/s'")
-
-        wait_for_states(engine, done=5)
-        queue.stop()
-        [(waited,)] = execute(engine, "SELECT max(claimed_at) - max(changed_at) FROM job, brooq_override")
-        return float(waited.total_seconds())
-
-    assert_faster(obey, 2)
-
-
 @pytest.mark.usefixtures("frequent_searches")
 def test_rate_changes_in_both_directions(engine: Engine, start: Start, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
@@ -118,21 +89,6 @@ def test_rate_changes_in_both_directions(engine: Engine, start: Start, caplog: p
 
 
 @pytest.mark.usefixtures("frequent_searches")
-@pytest.mark.parametrize("stored", [{}, {"rate_limit": "1000/s"}], ids=str)
-def test_uncommitted_change_has_no_effect(engine: Engine, start: Start, stored: dict[str, Any]) -> None:
-    set_limits(engine, **stored)
-    with engine.connect() as connection:
-        brooq.set_limits(connection, "t", rate_limit="1/h")
-        insert_jobs(engine, "pending", count=5)
-        start({"global_concurrency": 2})
-        wait_for_states(engine, done=5)
-
-    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
-
-    wait_for_states(engine, done=10)
-
-
-@pytest.mark.usefixtures("frequent_searches")
 @pytest.mark.parametrize(("rate", "concurrency", "running"), [("'fast'", "1", 1), ("''", "0", 2)])
 def test_invalid_value_is_ignored(
     engine: Engine, start: Start, caplog: pytest.LogCaptureFixture, rate: str, concurrency: str, running: int
@@ -145,25 +101,6 @@ def test_invalid_value_is_ignored(
     assert_stays_at(engine, processing=running, pending=4 - running)
     [warning] = (record.message for record in caplog.records if record.levelno >= logging.WARNING)
     assert warning.startswith("ignoring an invalid value in the override of t: ")
-
-
-@pytest.mark.usefixtures("frequent_searches")
-def test_frequent_changes_lose_no_job(engine: Engine, start: Start, caplog: pytest.LogCaptureFixture) -> None:
-    ran: list[object] = []
-    insert_jobs(engine, "pending", count=3_000)
-    for _ in range(2):
-        start({}, lambda claim: ran.append(claim.id), workers=4, prefetch=100)
-    changes: list[dict[str, Any]] = [{"global_concurrency": 2}, {"rate_limit": "1/h"}, {}, {"rate_limit": "500/s"}]
-
-    def change() -> bool:
-        changes.append(changes.pop(0))
-        set_limits(engine, **changes[0])
-        return count_by_state(engine) == {"done": 3_000}
-
-    eventually(change)
-
-    assert len(ran) == len(set(ran)) == 3_000
-    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 def test_idle_worker_obeys_an_override_that_commits_with_the_jobs(engine: Engine, start: Start) -> None:

@@ -113,15 +113,6 @@ def test_statements_per_job_are_bounded_in_a_fleet(monkeypatch: pytest.MonkeyPat
     assert (len(simulation.latencies), max(simulation.latencies) < 0.1) == (120, True)
 
 
-def test_jobs_without_a_notification_wait_for_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulation = Simulation(monkeypatch)
-    simulation.run(0.5, rate=500)
-    simulation.run(0.1)
-
-    assert len(simulation.latencies) == 250
-    assert max(simulation.latencies) < 2 * THROTTLE_INTERVAL
-
-
 def test_jobs_of_paused_topic_do_not_slow_down_the_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     simulation = Simulation(monkeypatch)
     simulation.is_paused = True

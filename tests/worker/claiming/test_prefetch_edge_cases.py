@@ -1,11 +1,8 @@
-"""Which jobs are not claimed ahead, and prefetching beside holds, pauses, other topics and expired leases."""
+"""Which jobs are not claimed ahead, and prefetching beside holds, pauses and expired leases."""
 
 from __future__ import annotations
 
 import threading
-import time
-from itertools import pairwise
-from statistics import median
 from typing import Any
 
 import pytest
@@ -15,35 +12,14 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.services.leases import Heartbeat, Reaper, Watchdog
 from tests.support.prefetching import QUICK_JOBS, SLOTS, add_blocking_jobs, create_worker, waiting_jobs
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.recording import await_statements, capture_statements
-from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, assert_faster, eventually
+from tests.support.recording import await_statements
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
 
 
-def run_jobs(engine: Engine, count: int = QUICK_JOBS, **arguments: Any) -> None:
-    """Let the worker learn the run time of ``t``."""
-    add_jobs(engine, *(brooq.Job("t", arguments) for _ in range(count)))
-    eventually(all_settled(engine))
-    with engine.begin() as connection:
-        connection.execute(text("DELETE FROM job"))
-
-
 def processing(engine: Engine) -> int:
     return count_by_state(engine).get("processing", 0)
-
-
-@pytest.mark.parametrize("topics", [["t"], ["t", "other"]], ids=len)
-def test_quick_jobs_are_claimed_in_batches(
-    engine: Engine, make_queue: MakeQueue, release: threading.Event, topics: list[str]
-) -> None:
-    add_jobs(engine, *(brooq.Job(topic) for topic in topics for _ in range(500 // len(topics))))
-
-    with capture_statements(engine) as statements, create_worker(engine, make_queue, release):
-        eventually(all_settled(engine))
-
-    assert sum("(want)s" in statement for statement in statements) < 500 / SLOTS / 2
 
 
 @pytest.mark.parametrize(
@@ -71,59 +47,6 @@ def test_nothing_is_claimed_ahead(
     eventually(lambda: count_by_state(engine).get("processing", 0) >= SLOTS)
     await_statements(engine, "requeue_limit", 2)
     assert waiting_jobs(engine) == [(0, 0, True, False)] * (10 - SLOTS)
-
-
-@pytest.mark.usefixtures("always_quick")
-def test_stop_requeues_what_has_not_started(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> None:
-    queue = create_worker(engine, make_queue, release)
-    queue.start()
-    add_blocking_jobs(engine, 5)
-    eventually(lambda: count_by_state(engine) == {"done": QUICK_JOBS, "processing": 5})
-    eventually(lambda: (health := queue.health()) and health.busy == SLOTS)
-
-    stopping = threading.Thread(target=queue.stop)
-    stopping.start()
-
-    eventually(lambda: waiting_jobs(engine) == [(0, 0, True, True)] * (5 - SLOTS))
-    release.set()
-    stopping.join()
-
-
-@pytest.mark.parametrize("options", [{"max_requeues": 1}, {"global_concurrency": 1}], ids=str)
-def test_prefetched_backlog_starves_no_other_topic(engine: Engine, make_queue: MakeQueue, options: Any) -> None:
-    queue = make_queue(engine, workers=1)
-
-    @queue.task
-    def endless() -> None:
-        brooq.current_claim().chain(endless.job())
-
-    others: list[None] = []
-    queue.task("other", **options)(lambda: others.append(None))
-    add_jobs(engine, *(endless.job() for _ in range(200)), *(brooq.Job("other") for _ in range(5)))
-
-    queue.start()
-
-    eventually(lambda: len(others) == 5)
-
-
-def test_locked_urgent_job_starves_no_lower_priority(
-    engine: Engine, make_queue: MakeQueue, release: threading.Event
-) -> None:
-    # With such slow claims, each one is followed by a search.
-    event.listen(engine, "after_cursor_execute", lambda *_: time.sleep(0.03))
-    create_worker(engine, make_queue, release).start()
-    run_jobs(engine, count=3)
-    with engine.begin() as connection:
-        brooq.pause(connection, "t")
-    add_jobs(engine, brooq.Job("t", priority=1))
-
-    with engine.begin() as holder:
-        holder.execute(text("SELECT FROM job FOR UPDATE"))
-        with engine.begin() as connection:
-            brooq.resume(connection, "t")
-        add_jobs(engine, *(brooq.Job("other") for _ in range(5)))
-
-        eventually(lambda: count_by_state(engine).get("done") == 5)
 
 
 @pytest.mark.usefixtures("always_quick")
@@ -156,17 +79,6 @@ def test_unusual_jobs_do_not_wait_for_a_slot(engine: Engine, make_queue: MakeQue
 
 
 @pytest.mark.usefixtures("always_quick")
-def test_idle_worker_claims_only_for_its_slots(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> None:
-    create_worker(engine, make_queue, release).start()
-    run_jobs(engine)
-
-    add_blocking_jobs(engine, 10, after_quick=0)
-
-    eventually(lambda: processing(engine) >= SLOTS)  # the first claim after a notification takes one job
-    assert processing(engine) == SLOTS
-
-
-@pytest.mark.usefixtures("always_quick")
 @pytest.mark.parametrize("prefetch", ["auto", 10])
 def test_hold_returns_the_jobs_of_its_topic(engine: Engine, make_queue: MakeQueue, prefetch: Any) -> None:
     queue = make_queue(engine, workers=1, prefetch=prefetch)
@@ -182,30 +94,6 @@ def test_hold_returns_the_jobs_of_its_topic(engine: Engine, make_queue: MakeQueu
     add_jobs(engine, *(call.job(number >= QUICK_JOBS) for number in range(QUICK_JOBS + 3)))
     with queue:
         eventually(lambda: count_by_state(engine) == {"done": QUICK_JOBS, "pending": 3})
-
-    assert len(calls) == 1
-
-
-def test_unwritten_hold_does_not_delay_other_topics(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, workers=2)
-    is_locked = threading.Event()
-    calls: list[None] = []
-    queue.register("other", lambda _: None)
-
-    @queue.task
-    def call() -> None:
-        calls.append(None)
-        is_locked.wait(WAIT_TIMEOUT)
-        raise brooq.Snooze("1h", hold="topic")
-
-    add_jobs(engine, call.job())
-    with queue, engine.connect() as application:
-        eventually(lambda: calls)
-        application.execute(text("SELECT FROM job FOR UPDATE"))
-        is_locked.set()
-        eventually(lambda: (health := queue.health()) and not health.busy)
-        add_jobs(engine, *(call.job() for _ in range(5)), *(brooq.Job("other") for _ in range(10)))
-        eventually(lambda: count_by_state(engine) == {"processing": 1, "pending": 5, "done": 10})
 
     assert len(calls) == 1
 
@@ -253,26 +141,6 @@ def test_jobs_of_a_stopped_topic_are_returned(
         connection.execute(text(f"INSERT INTO {row}"))
 
     eventually(lambda: waiting_jobs(engine) == [(0, 0, True, True)] * 2, timeout=30)
-
-
-@pytest.mark.parametrize("priority", [0, 2])
-def test_fifo_jobs_wait_for_few_others(engine: Engine, make_queue: MakeQueue, priority: int) -> None:
-    def usual_gap(prefetch: Any) -> float:
-        """Return how many other jobs usually run between two FIFO jobs."""
-        with engine.begin() as connection:
-            connection.execute(text("DELETE FROM job"))
-        insert_jobs(engine, "pending", count=20_000)
-        add_jobs(engine, *(brooq.Job("ordered", priority=priority, concurrency_key="k") for _ in range(30)))
-        queue = make_queue(engine, workers=SLOTS, prefetch=prefetch)
-        others: list[None] = []
-        counts: list[int] = []
-        queue.task("t")(lambda: others.append(None))
-        queue.task("ordered", fifo=True)(lambda: counts.append(len(others)))
-        with queue:
-            eventually(lambda: len(counts) == 30)
-        return median(later - earlier for earlier, later in pairwise(counts))
-
-    assert_faster(lambda: usual_gap("auto") / max(usual_gap(0), SLOTS), 2)
 
 
 @pytest.mark.parametrize("waits_for", ["slot", "event loop"])

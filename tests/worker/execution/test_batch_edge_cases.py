@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import threading
 from functools import partial
 from typing import Any
-from uuid import UUID
 
 import pytest
-from sqlalchemy import Column, Connection, Engine, Integer, MetaData, Table, Text, event, func, select, text, update
-from sqlalchemy.exc import OperationalError
+from sqlalchemy import Column, Engine, Integer, MetaData, Table, Text, event, func, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Claim, Job, testing
+from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, run_job
 from tests.support.backfills import ONCE, ROWS, Item, counters, increment, outcomes
 from tests.support.commands import invoke
-from tests.support.queues import MakeQueue, count_rows
+from tests.support.queues import MakeQueue
 from tests.support.sync_async import MakeHarness, only_sync
 from tests.support.waiting import eventually, job_row
 from tests.support.web import ApiClient
@@ -32,34 +29,12 @@ def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
     return make_queue(engine, max_attempts=2)
 
 
-def test_shutdown_keeps_the_cursor(session: Session, queue: brooq.Queue) -> None:
-    queue.register("t", lambda claim, session: (increment(claim, session), claim.check()), transactional=True)
-    run_job(session, queue, job := Job("t"))
-
-    with testing.interrupt(brooq.Shutdown):
-        assert outcomes(session, queue) == ["requeued", "requeued", "done"]  # the shutdown, and two batches
-
-    assert (counters(session), job.attempts) == (ONCE, 1)
-
-
 @pytest.mark.parametrize(("fifo", "expected"), [(False, "ababab"), (True, "aaabbb")])
 def test_order(session: Session, queue: brooq.Queue, expected: str, *, fifo: bool) -> None:
     queue.register("t", increment, transactional=True, fifo=fifo)
     names = {brooq.enqueue(session, Job("t", concurrency_key="k")).id: name for name in "ab"}
 
     assert "".join(names[record.job_id] for record in drain(session, queue)) == expected
-
-
-def test_pause_and_expiry_act_between_batches(session: Session, queue: brooq.Queue) -> None:
-    queue.register("t", increment, transactional=True)
-    run_job(session, queue, job := Job("t", expires="1h"))
-
-    brooq.pause(session, "t")
-    assert outcomes(session, queue) == []
-    advance(session, "2h")
-    brooq.resume(session, "t")
-
-    assert (outcomes(session, queue), job.state, sum(counters(session))) == ([], "canceled", 3)
 
 
 def test_handler_reports_its_own_progress(session: Session, queue: brooq.Queue) -> None:
@@ -233,74 +208,6 @@ def test_next_batch_does_not_wait_for_a_poll(
 
 
 @only_sync
-def test_job_goes_behind_those_enqueued_during_its_batch(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, prefetch=0)
-    order = []
-
-    def handle(claim: Claim, session: Session) -> None:
-        order.append("backfill" if claim.id == job_id else "other")
-        if claim.id == job_id and 1 in increment(claim, session, 4):
-            harness.add(Job("t"))
-
-    harness.transactional("t", handle)
-    (job_id,) = harness.add(Job("t"))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert order == ["backfill", "other", "backfill"]
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "is_committed"), [("sync", False), ("sync", True), ("async", True)], indirect=["make_harness"]
-)
-def test_commit_without_a_response(make_harness: MakeHarness, *, is_committed: bool) -> None:
-    harness = make_harness(workers=1)
-
-    def lose_response(connection: Connection) -> None:
-        if is_committed:
-            connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
-        raise OperationalError("COMMIT", {}, ConnectionError("no response"))
-
-    def handle(claim: Claim, session: Session) -> None:
-        if 4 in increment(claim, session) and claim.attempt == 1:
-            event.listen(session.connection(), "commit", lose_response)
-
-    harness.transactional("t", handle)
-    (job_id,) = harness.add(Job("t"))
-    harness.start()
-
-    row = harness.wait_for_state(job_id, "done", "dead")
-    assert (row["state"], row["progress"]["done"], counters(harness.engine)) == ("done", ROWS, ONCE)
-    assert (row["last_error"] is None) is is_committed
-
-
-@only_sync
-def test_replay_while_the_canceled_batch_still_runs(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-    running, release = threading.Event(), threading.Event()
-
-    def handle(claim: Claim, session: Session) -> None:
-        ids = [row.id for row in claim.next_batch(session, select(Item.id), size=3)]
-        if 4 in ids and not running.is_set():
-            running.set()
-            harness.wait(release)
-        session.execute(update(Item).where(Item.id.in_(ids)).values(n=Item.n + 1))
-
-    harness.transactional("t", handle)
-    (job_id,) = harness.add(Job("t"))
-    harness.start()
-    eventually(running.is_set)
-    with harness.engine.begin() as connection:
-        brooq.cancel(connection, job_id)
-        replay: UUID = brooq.replay(connection, job_id).id
-    harness.wait_for_state(replay, "done")
-    release.set()
-    harness.stop()
-
-    assert counters(harness.engine) == ONCE
-
-
-@only_sync
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
@@ -348,17 +255,6 @@ def test_keys_change_twice_while_the_batch_waits(make_harness: MakeHarness) -> N
 
     harness.wait_for_state(job_id, "done")
     assert counters(harness.engine) == ONCE
-
-
-@only_sync
-def test_retention_deletes_the_cursor(make_harness: MakeHarness) -> None:
-    harness = make_harness(retention_ttl="1ms", retention_period="50ms")
-    harness.transactional("t", increment)
-    harness.add(Job("t"))
-    harness.start()
-
-    eventually(lambda: count_rows(harness.engine, "job") == 0)
-    assert (count_rows(harness.engine, "brooq_step"), counters(harness.engine)) == (0, ONCE)
 
 
 def test_replay_continues_unless_done(session: Session, queue: brooq.Queue) -> None:

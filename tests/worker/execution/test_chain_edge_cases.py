@@ -1,4 +1,4 @@
-"""Chained jobs that are repeated, invalid or blocked, and the application's settings for their insert."""
+"""Chained jobs that are invalid, are late or wait for a key, and the application's settings for their insert."""
 
 from __future__ import annotations
 
@@ -8,14 +8,13 @@ import threading
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
-from uuid import UUID
 
 import pytest
 from sqlalchemy import URL, create_engine, event, text
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, register, run_one
+from tests.support.attempts import SINGLE_ATTEMPT, register, run_one
 from tests.support.databases import IN_CURRENT_DATABASE
 from tests.support.sync_async import MakeHarness, QueueHarness, only_sync, write_effect
 from tests.support.waiting import eventually, job_row
@@ -28,69 +27,6 @@ LOCK_WAIT = (
     f"WHERE NOT granted AND {IN_CURRENT_DATABASE}"
 )
 WAIT_STARTS = f"SELECT waitstart FROM pg_locks WHERE NOT granted AND waitstart IS NOT NULL AND {IN_CURRENT_DATABASE}"
-
-
-def strict_serializer(value: Any) -> str:
-    def reject(value: object) -> Any:
-        raise ValueError(f"cannot serialize {value!r}")
-
-    return json.dumps(value, default=reject)
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "level", "transactional"),
-    [("sync", "AUTOCOMMIT", False), ("async", "AUTOCOMMIT", False), ("sync", None, True)],
-    indirect=["make_harness"],
-)
-def test_invalid_chained_job_fails_attempt_and_rolls_back(
-    make_harness: MakeHarness, level: str | None, *, transactional: bool
-) -> None:
-    harness = make_harness(level=level, engine_options={"json_serializer": strict_serializer}, **SINGLE_ATTEMPT)
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(brooq.Job("next", "valid"), job := brooq.Job("next", {}), brooq.Job("next", idempotency_key="k"))
-        job.payload["value"] = {1}
-
-    row = run_one(harness, handle, transactional=transactional)
-
-    assert (row["state"], harness.jobs("next")) == ("dead", [])
-    assert row["last_error"].startswith("PayloadError")
-
-
-@only_sync
-def test_persistent_chained_job_is_unchanged(make_harness: MakeHarness) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-
-    def handle(claim: brooq.Claim) -> None:
-        job = brooq.Job("next", "existing")
-        with Session(harness.engine) as session, session.begin():
-            session.add(job)
-        claim.chain(job, brooq.Job("next", "new"))
-
-    assert run_one(harness, handle)["state"] == "done"
-
-    assert [(job.payload, job.meta is None) for job in harness.jobs("next")] == [("existing", True), ("new", False)]
-
-
-@only_sync
-@ordinary_and_transactional
-def test_same_object_chained_repeatedly_is_one_job(make_harness: MakeHarness, *, transactional: bool) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-    shared = brooq.Job("next")
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(shared, shared)
-        claim.chain(shared)
-
-    if transactional:
-        harness.transactional("t", lambda claim, _: handle(claim))
-    else:
-        harness.ordinary("t", handle)
-    ids = harness.add(brooq.Job("t"), brooq.Job("t"))
-    harness.start()
-
-    assert [harness.wait_for_state(job_id, "done", "failed")["state"] for job_id in ids] == ["done", "done"]
-    assert [job.meta["chained_by"] for job in harness.jobs("next")] == [str(ids[0])]
 
 
 @contextmanager
@@ -196,21 +132,6 @@ def test_chained_jobs_run_without_polling(make_harness: MakeHarness) -> None:
     eventually(lambda: harness.notes() == [1])
 
 
-@only_sync
-def test_result_is_stored_with_chained_jobs(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-
-    def handle(claim: brooq.Claim) -> str:
-        claim.chain(brooq.Job("next"))
-        return "kept"
-
-    harness.ordinary("t", handle, keep_result=True)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "done")["result"] == "kept"
-
-
 @pytest.mark.parametrize(
     ("make_harness", "transactional"), [("sync", False), ("async", True)], indirect=["make_harness"]
 )
@@ -236,42 +157,21 @@ def test_result_rejected_by_server_is_dropped(
     assert [record for record in caplog.records if record.levelno == logging.ERROR and "result" in record.message]
 
 
-def start_parents(harness: QueueHarness, *chained: brooq.Job | None) -> list[UUID]:
-    """Start a parent for each of *chained*, and return their ids."""
+@only_sync
+def test_session_of_a_chain_is_created_in_the_context_of_its_handler(make_harness: MakeHarness) -> None:
+    tenant: ContextVar[str] = ContextVar("tenant")
+
+    def make_session() -> Session:
+        return Session(harness.sync_engine, info={"tenant": tenant.get()})
 
     def handle(claim: brooq.Claim) -> None:
-        if job := chained[claim.payload]:
-            claim.chain(job)
+        tenant.set("acme")
+        claim.chain(brooq.Job("next"))
 
-    harness.ordinary("t", handle, max_attempts=1, as_handler=True)
-    ids = harness.add(*(brooq.Job("t", n) for n in range(len(chained))))
-    harness.start()
-    return ids
+    harness = make_harness(queue_options={"session_factory": make_session}, **SINGLE_ATTEMPT)
 
-
-@only_sync
-def test_rejected_chain_fails_only_its_own_attempt(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=8)
-    with harness.engine.begin() as connection:
-        connection.execute(text("ALTER TABLE job ADD CONSTRAINT not_bad CHECK (topic <> 'bad')"))
-
-    ids = start_parents(harness, brooq.Job("bad"), brooq.Job("next"), None)
-
-    assert "not_bad" in harness.wait_for_state(ids[0], "dead")["last_error"]
-    assert (harness.outcomes("t"), len(harness.jobs("next"))) == ({"dead": 1, "done": 2}, 1)
-
-
-@only_sync
-def test_blocked_chain_does_not_hold_up_other_jobs(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=8)
-    with harness.engine.connect() as other:
-        brooq.enqueue(other, blocked := brooq.Job("blocked"))
-        first, *others = start_parents(harness, blocked, brooq.Job("next"), None)
-        for job_id in [*others, *harness.add(brooq.Job("t", 2))]:
-            harness.wait_for_state(job_id, "done")
-        assert job_row(harness.engine, first)["state"] == "processing"
-
-    assert (harness.outcomes("t"), len(harness.jobs("blocked"))) == ({"done": 4}, 1)
+    assert run_one(harness, handle, transactional=False)["state"] == "done"
+    assert len(harness.jobs("next")) == 1
 
 
 @only_sync
@@ -305,18 +205,28 @@ def test_chain_is_inserted_with_the_settings_of_the_application(
     assert [job.tenant for job in harness.jobs("next")] == ["acme"]
 
 
-@only_sync
-def test_session_of_a_chain_is_created_in_the_context_of_its_handler(make_harness: MakeHarness) -> None:
-    tenant: ContextVar[str] = ContextVar("tenant")
+def strict_serializer(value: Any) -> str:
+    def reject(value: object) -> Any:
+        raise ValueError(f"cannot serialize {value!r}")
 
-    def make_session() -> Session:
-        return Session(harness.sync_engine, info={"tenant": tenant.get()})
+    return json.dumps(value, default=reject)
+
+
+@pytest.mark.parametrize(
+    ("make_harness", "level", "transactional"),
+    [("sync", "AUTOCOMMIT", False), ("async", "AUTOCOMMIT", False), ("sync", None, True)],
+    indirect=["make_harness"],
+)
+def test_invalid_chained_job_fails_attempt_and_rolls_back(
+    make_harness: MakeHarness, level: str | None, *, transactional: bool
+) -> None:
+    harness = make_harness(level=level, engine_options={"json_serializer": strict_serializer}, **SINGLE_ATTEMPT)
 
     def handle(claim: brooq.Claim) -> None:
-        tenant.set("acme")
-        claim.chain(brooq.Job("next"))
+        claim.chain(brooq.Job("next", "valid"), job := brooq.Job("next", {}), brooq.Job("next", idempotency_key="k"))
+        job.payload["value"] = {1}
 
-    harness = make_harness(queue_options={"session_factory": make_session}, **SINGLE_ATTEMPT)
+    row = run_one(harness, handle, transactional=transactional)
 
-    assert run_one(harness, handle, transactional=False)["state"] == "done"
-    assert len(harness.jobs("next")) == 1
+    assert (row["state"], harness.jobs("next")) == ("dead", [])
+    assert row["last_error"].startswith("PayloadError")

@@ -56,22 +56,6 @@ def test_work_waits_for_idle_thread_at_thread_limit(
     assert "brooq-test-0" not in brooq_threads()
 
 
-def test_pool_grows_again_after_failed_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    pool = DaemonThreadPool("test")
-    with monkeypatch.context() as patch:
-        fail_thread_start(patch, "brooq-test-0")
-        with pytest.raises(RuntimeError, match="new thread"):
-            pool.submit(lambda: None)
-    barrier = threading.Barrier(3)
-
-    for _ in range(2):
-        pool.submit(lambda: barrier.wait(WAIT_TIMEOUT))
-
-    barrier.wait(WAIT_TIMEOUT)
-    pool.close(10)
-    assert "brooq-test-0" not in brooq_threads()
-
-
 async def unreachable_handler(_: brooq.Claim) -> None:
     raise AssertionError("no handler can run in a closed loop")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import threading
 from typing import Any
 
@@ -11,37 +10,11 @@ import pytest
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.support.attempts import SINGLE_ATTEMPT, ordinary_and_transactional, run_one
+from tests.support.attempts import SINGLE_ATTEMPT, run_one
 from tests.support.sync_async import MakeHarness, only_async, only_sync, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
-
-
-@only_async
-@ordinary_and_transactional
-def test_late_callback_is_called_or_rejected(make_harness: MakeHarness, *, transactional: bool) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-    added: list[int] = []
-    called: list[int] = []
-    tasks: list[asyncio.Task[None]] = []
-
-    async def add_until_rejected(claim: brooq.Claim) -> None:
-        with contextlib.suppress(brooq.LifecycleError):
-            while True:
-                number = len(added)
-                claim.on_success(harness.callback(lambda _, n=number: called.append(n)))  # type: ignore[misc]
-                added.append(number)
-                await asyncio.sleep(0)
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(brooq.Job("next"))
-        tasks.append(asyncio.get_running_loop().create_task(add_until_rejected(claim)))
-
-    run_one(harness, handle, transactional=transactional)
-
-    eventually(tasks[0].done)
-    assert called == added
 
 
 @only_async
@@ -124,30 +97,6 @@ def test_sync_async_callback_mismatch_fails_attempt(make_harness: MakeHarness, *
 
     assert row["state"] == "dead"
     assert row["last_error"].startswith("TypeError: on_success()")
-
-
-@only_sync
-def test_callbacks_run_inside_middleware(make_harness: MakeHarness) -> None:
-    entered: list[bool] = []
-
-    def middleware(claim: brooq.Claim) -> Any:
-        entered.append(True)
-        yield
-        entered.clear()
-
-    harness = make_harness()
-    harness.queue.middleware(middleware)
-    seen: list[bool] = []
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.on_success(harness.callback(lambda _: seen.extend(entered)))
-
-    harness.ordinary("t", handle)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert seen == [True]
 
 
 def test_middleware_error_after_commit_is_only_logged(

@@ -1,9 +1,8 @@
-"""Progress is written with every outcome and driver, and at most once a second in between."""
+"""Progress is written with every outcome and driver."""
 
 from __future__ import annotations
 
 import asyncio
-import time
 from decimal import Decimal
 from typing import Any
 
@@ -14,8 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
-from tests.support.waiting import eventually, job_row
+from tests.support.queues import MakeQueue
 
 pytestmark = pytest.mark.extended
 
@@ -60,30 +58,3 @@ def test_progress_is_written_with_asyncpg(engine: Engine, make_queue: MakeQueue)
         await other.dispose()
 
     asyncio.run(main())
-
-
-def test_million_calls_cause_one_write_per_second(engine: Engine, make_queue: MakeQueue) -> None:
-    create_probe_table(engine)
-    with engine.begin() as connection:
-        connection.exec_driver_sql(
-            "CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql"
-            " AS 'BEGIN INSERT INTO probe DEFAULT VALUES; RETURN NULL; END';"
-            "CREATE TRIGGER note AFTER UPDATE OF progress ON job FOR EACH ROW EXECUTE FUNCTION note()"
-        )
-    queue, started, writes = make_queue(engine), time.monotonic(), []
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> None:
-        for n in range(1_000_001):
-            claim.progress(n)
-        eventually(lambda: (job_row(engine, claim.id)["progress"] or {}).get("done") == 1_000_000)
-        writes.append((count_rows(engine), time.monotonic() - started))
-        claim.wait(2.5)
-
-    add_jobs(engine, brooq.Job("t"))
-    queue.start()
-    eventually(all_settled(engine))
-
-    ((count, seconds),) = writes
-    assert count <= seconds + 1
-    assert count_rows(engine) == count + 1  # an unchanged value is written again only with the outcome

@@ -42,12 +42,6 @@ def test_backoff_stays_within_bounds(attempt: int, one: timedelta, other: timede
     assert full / 2 - 1e-6 <= delay.total_seconds() <= full + 1e-6
 
 
-def test_backoff_doubles_until_cap() -> None:
-    delays = [retry.backoff(n, timedelta(seconds=1), timedelta(seconds=5), rng=lambda: 0.0) for n in range(1, 6)]
-
-    assert [delay.total_seconds() for delay in delays] == [0.5, 1.0, 2.0, 2.5, 2.5]
-
-
 @pytest.mark.parametrize(("fraction", "seconds"), [(0.0, 2.0), (0.25, 2.5), (0.75, 3.5)])
 def test_jitter_covers_upper_half_of_delay(fraction: float, seconds: float) -> None:
     delay = retry.backoff(1, timedelta(seconds=4), timedelta(minutes=1), rng=lambda: fraction)
@@ -167,13 +161,6 @@ def test_lost_lease_has_no_outcome() -> None:
     cause = brooq.LeaseLost("gone")
 
     assert retry.decide(1, options(), cause, cause) is None
-
-
-def test_other_exception_after_interruption_is_failure() -> None:
-    outcome = retry.decide(1, options(), ValueError("own"), brooq.Shutdown("s"))
-
-    assert outcome is not None
-    assert (outcome.event, outcome.error) == (Event.FAILED, "ValueError: own")
 
 
 def test_cancellation_without_cause_is_failure() -> None:

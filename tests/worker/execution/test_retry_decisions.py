@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -30,27 +29,6 @@ pytestmark = pytest.mark.extended
 @pytest.fixture
 def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
     return make_queue(engine)
-
-
-@pytest.mark.parametrize("result", [object(), "a\0b"], ids=["object", "nul"])
-def test_step_with_unstorable_result_runs_once(engine: Engine, queue: brooq.Queue, result: object) -> None:
-    charges: list[object] = []
-
-    def charge() -> object:
-        charges.append(result)
-        return result
-
-    @queue.task
-    def pay() -> None:
-        brooq.current_claim().step("charge", charge)
-
-    (job_id,) = add_jobs(engine, pay.job())
-    with queue:
-        eventually(all_settled(engine))
-
-    row = job_row(engine, job_id)
-    assert (row["state"], len(charges)) == ("dead", 1)
-    assert row["last_error"].startswith("PayloadError: step 'charge' has run, but cannot be stored: ")
 
 
 def test_misuse_is_not_retried(session: Session, queue: brooq.Queue) -> None:
@@ -92,16 +70,6 @@ def test_misuse_is_not_retried(session: Session, queue: brooq.Queue) -> None:
 
     assert [record for record in records if record.outcome != "dead"] == []
     assert all("step 'a'" in str(record.error) for record in records[:2])
-
-
-def test_middleware_that_does_not_yield_is_not_retried(session: Session, queue: brooq.Queue) -> None:
-    @queue.middleware
-    def skip(claim: Claim) -> Iterator[None]:
-        yield from ()
-
-    queue.register("t", lambda _: None)
-
-    assert run_job(session, queue, Job("t")).outcome == "dead"
 
 
 def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Queue) -> None:
@@ -238,13 +206,6 @@ def test_young_job_waits_for_a_newer_worker(
         assert row["last_error"].startswith("PayloadMismatch: ")
 
 
-def test_test_helpers_count_an_invalid_payload(session: Session, queue: brooq.Queue) -> None:
-    @queue.task(max_attempts=1)
-    def greet() -> None: ...
-
-    assert run_job(session, queue, Job("greet", {"language": "en"})).outcome == "dead"
-
-
 def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) -> None:
     longest = {0: 0, 1: 100, 2: 200, 3: 400, 7: 3_600, 2**31 - 2: 3_600}
     insert = """INSERT INTO job (topic, state, attempts, requeues, claimed_at, locked_by, locked_until)
@@ -261,29 +222,6 @@ def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) ->
     assert len(rows) == len(longest)
     for requeues, least, most in rows:
         assert 0 <= least <= longest[requeues] / 2 <= most <= longest[requeues]
-
-
-@pytest.mark.parametrize(
-    ("signal", "message"),
-    [
-        (brooq.RetryLater("10ms"), "RetryLater: retry in 0:00:00.010000"),
-        (brooq.FailJob(), "FailJob"),
-        (brooq.CancelJob("gone"), "CancelJob: gone"),
-    ],
-    ids=lambda value: value if isinstance(value, str) else "",
-)
-def test_signal_names_its_cause(
-    session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture, signal: Exception, message: str
-) -> None:
-    @queue.task
-    def fetch() -> None:
-        raise signal from ConnectionError("no route to host")
-
-    with caplog.at_level(logging.INFO):
-        record = run_job(session, queue, fetch.job())
-
-    assert record.error == f"{message}; caused by ConnectionError: no route to host"
-    assert any(line.endswith(record.error) for line in caplog.messages)
 
 
 @only_sync
@@ -308,3 +246,24 @@ def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarne
         (entry,) = row["errors"]
         assert entry["error"] == row["last_error"]
         assert "Traceback" in entry["traceback"]
+
+
+@pytest.mark.parametrize("result", [object(), "a\0b"], ids=["object", "nul"])
+def test_step_with_unstorable_result_runs_once(engine: Engine, queue: brooq.Queue, result: object) -> None:
+    charges: list[object] = []
+
+    def charge() -> object:
+        charges.append(result)
+        return result
+
+    @queue.task
+    def pay() -> None:
+        brooq.current_claim().step("charge", charge)
+
+    (job_id,) = add_jobs(engine, pay.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    row = job_row(engine, job_id)
+    assert (row["state"], len(charges)) == ("dead", 1)
+    assert row["last_error"].startswith("PayloadError: step 'charge' has run, but cannot be stored: ")

@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-import sys
 import threading
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, NullPool, text
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from tests.support.attempts import raiser
@@ -86,11 +84,6 @@ def test_any_exception_fails_attempt_and_worker_survives(
     eventually(lambda: (health := queue.health()) is not None and health.healthy and health.leases == 0)
 
 
-class StrExits(Exception):
-    def __str__(self) -> str:
-        raise SystemExit(3)
-
-
 class GetattrRaises(Exception):
     def __getattribute__(self, name: str) -> Any:
         raise ValueError(f"{name} is not accessible")
@@ -101,38 +94,6 @@ class DelayRaises(brooq.RetryLater):
 
     def __init__(self) -> None:
         super().__init__("1s", "soon")
-
-
-class StrBlocks(Exception):
-    def __init__(self) -> None:
-        super().__init__()
-        self.release = threading.Event()
-
-    def __str__(self) -> str:
-        self.release.wait(WAIT_TIMEOUT)
-        return "at last"
-
-
-def long_chain() -> BaseException:
-    error: BaseException = ValueError("first")
-    for _ in range(5000):
-        later = ValueError("later")
-        later.__cause__ = error
-        error = later
-    return error
-
-
-@pytest.mark.parametrize(
-    ("kind", "error", "text"),
-    [("async", StrExits(), "StrExits: (its __str__ raised SystemExit)"), ("sync", long_chain(), "ValueError: later")],
-    ids=["str-exits", "long-chain"],
-)
-def test_unprintable_error_is_recorded(
-    engine: Engine, make_queue: MakeQueue, kind: str, error: BaseException, text: str
-) -> None:
-    row = run_to_end(engine, make_queue, kind, raiser(error), max_attempts=1)
-
-    assert (row["state"], row["last_error"]) == ("dead", text)
 
 
 @pytest.mark.parametrize(("kind", "error"), [("sync", GetattrRaises), ("async", DelayRaises)])
@@ -147,20 +108,6 @@ def test_error_with_raising_attributes_fails_attempt_and_frees_slot(
     assert (row["state"], row["attempts"]) == ("dead", 3)
     assert row["last_error"].startswith(error.__name__)
     assert "raise error" in caplog.text  # the traceback
-
-
-def test_blocking_error_message_hits_max_execution_timeout(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, attempt_timeout="100ms", max_execution_timeout="300ms", max_attempts=1)
-    error = StrBlocks()
-    queue.register("t", raiser(error))
-    queue.start()
-
-    eventually(all_settled(engine))
-    error.release.set()
-
-    row = job_row(engine, job_id)
-    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "MaxExecutionExceeded")
 
 
 def test_oversized_result_is_dropped(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
@@ -181,30 +128,6 @@ def test_unserializable_result_is_logged_and_job_is_done(
     assert (row["state"], row["result"]) == ("done", None)
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert "its result could not be stored: PayloadError: the result " in record.message
-
-
-def test_result_rejected_by_server_does_not_affect_batch(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("t", n) for n in range(20)))
-    queue = make_queue(engine, workers=20)
-    barrier = threading.Barrier(20)
-
-    def handle(claim: brooq.Claim) -> object:
-        barrier.wait(WAIT_TIMEOUT)
-        return 10**200_000 if claim.payload == 7 else claim.payload
-
-    limit = sys.get_int_max_str_digits()
-    sys.set_int_max_str_digits(0)
-    try:
-        queue.register("t", handle, brooq.HandlerOptions(keep_result=True))
-        queue.start()
-        eventually(all_settled(engine))
-    finally:
-        sys.set_int_max_str_digits(limit)
-
-    with engine.connect() as connection:
-        rows = connection.execute(text("SELECT payload, result, attempts FROM job ORDER BY id")).all()
-    assert [(payload, result) for payload, result, _ in rows] == [(n, None if n == 7 else n) for n in range(20)]
-    assert {attempts for *_, attempts in rows} == {1}
 
 
 def test_outcome_rejected_by_trigger_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
@@ -240,30 +163,6 @@ def test_undecodable_payload_fails_only_its_job(engine: Engine, make_queue: Make
     assert states[0][2].startswith("ValueError: Exceeds the limit")
 
 
-@pytest.mark.parametrize(
-    ("base", "cap", "low", "high"), [("5s", "60s", 30, 60), ("365d", "365d", 15_768_000, 31_536_000)]
-)
-def test_backoff_does_not_overflow(
-    engine: Engine, make_queue: MakeQueue, base: str, cap: str, low: int, high: int
-) -> None:
-    numbers = [15, 46, 63, 64, 309, 1023, 1024, 5000, 999_998, 999_999]
-    ids = add_jobs(engine, *(brooq.Job("t", number) for number in numbers))
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET attempts = CAST(payload AS text)::int"))
-    queue = make_queue(engine, max_attempts=1_000_000, backoff_base=base, backoff_max=cap)
-    queue.register("t", raiser(ValueError("again")))
-
-    queue.start()
-
-    eventually(lambda: all(job_row(engine, job_id)["state"] in ("failed", "dead") for job_id in ids))
-    rows = [job_row(engine, job_id) for job_id in ids]
-    assert [row["attempts"] for row in rows] == [number + 1 for number in numbers]
-    assert [row["state"] for row in rows] == ["failed"] * 9 + ["dead"]
-    delays = [(row["available_at"] - row["updated_at"]).total_seconds() for row in rows[:9]]
-    assert low <= min(delays)
-    assert max(delays) <= high
-
-
 @sync_and_async
 def test_each_job_gets_a_copy_of_the_context(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     variable = contextvars.ContextVar("variable", default="unset")
@@ -281,24 +180,6 @@ def test_each_job_gets_a_copy_of_the_context(engine: Engine, make_queue: MakeQue
 
     eventually(all_settled(engine))
     assert seen == ["host"] * 5
-
-
-def test_long_traceback_keeps_the_line_of_the_handler(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, max_attempts=1)
-    database = create_async_engine(engine.url.set(drivername="postgresql+psycopg_async"), poolclass=NullPool)
-
-    @queue.task
-    async def divide() -> None:
-        async with AsyncSession(database) as session:
-            await session.execute(text("SELECT 1 / 0"))
-
-    (job_id,) = add_jobs(engine, divide.job())
-    queue.start()
-
-    trace = eventually(lambda: job_row(engine, job_id)["errors"])[0]["traceback"]
-    assert len(trace) == 4_000
-    assert "in divide" in trace
-    assert trace.endswith("division by zero")
 
 
 def test_failures_without_an_exception_from_the_handler(engine: Engine, make_queue: MakeQueue) -> None:

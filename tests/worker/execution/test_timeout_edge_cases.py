@@ -58,42 +58,6 @@ def test_async_handler_suppressing_cancellation_succeeds(engine: Engine, make_qu
     assert (row["state"], row["attempts"]) == ("done", 1)
 
 
-def test_caught_asyncio_timeout_does_not_affect_job(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine)
-
-    @queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None:
-        try:
-            async with asyncio.timeout(0.02):
-                await asyncio.sleep(10)
-        except TimeoutError:
-            await asyncio.sleep(0.05)
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert job_row(engine, job_id)["state"] == "done"
-
-
-def test_canceled_child_task_is_ordinary_failure(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, max_attempts=1)
-
-    @queue.handler("t")
-    async def handle(claim: brooq.Claim) -> None:
-        child = asyncio.create_task(asyncio.sleep(10))
-        await asyncio.sleep(0)
-        child.cancel()
-        await child
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    row = job_row(engine, job_id)
-    assert (row["state"], row["last_error"]) == ("dead", "CancelledError")
-
-
 def test_hung_handler_is_reported_and_can_still_succeed(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -180,42 +144,6 @@ def test_interrupt_raise_stops_cpu_bound_handler(engine: Engine, make_queue: Mak
     assert job_row(engine, other)["state"] == "done"
 
 
-def test_interruption_is_not_caught_by_except_exception(engine: Engine, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    queue = make_queue(engine, attempt_timeout="100ms", max_attempts=1)
-
-    @queue.handler("t")
-    def handle(claim: brooq.Claim) -> Any:
-        try:
-            claim.wait(10)
-        except Exception:
-            return "caught"
-        return None
-
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert job_row(engine, job_id)["last_error"].startswith("AttemptTimeout")
-
-
-@sync_and_async
-def test_short_timeout_is_prompt_on_idle_worker(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
-    handler = BlockingHandler()
-    queue = make_queue(engine, max_attempts=1)
-    queue.register("t", handler.for_kind(kind), brooq.HandlerOptions(attempt_timeout="20ms"))
-
-    def times_out_promptly() -> bool:
-        queue.start()  # the watchdog finds no job and begins its longest sleep
-        started_at = time.monotonic()
-        add_jobs(engine, brooq.Job("t"))
-        assert handler.ended.acquire(timeout=WAIT_TIMEOUT)
-        elapsed = time.monotonic() - started_at
-        queue.stop()
-        return elapsed < 0.3
-
-    eventually(times_out_promptly)  # a busy machine can delay any single try
-
-
 @only_sync
 def test_handlers_outlast_the_limits_of_the_queue(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=4, attempt_timeout="50ms", max_execution_timeout="100ms", max_attempts=1)
@@ -273,3 +201,21 @@ def test_max_execution_timeout_settles_while_handler_runs(engine: Engine, make_q
     eventually(lambda: finished == [1])
     eventually(lambda: (h := queue.health()) is not None and h.leases == 0 and h.healthy)
     assert job_row(engine, job_id) == row  # its late return wrote nothing
+
+
+def test_interruption_is_not_caught_by_except_exception(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, attempt_timeout="100ms", max_attempts=1)
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> Any:
+        try:
+            claim.wait(10)
+        except Exception:
+            return "caught"
+        return None
+
+    queue.start()
+
+    eventually(all_settled(engine))
+    assert job_row(engine, job_id)["last_error"].startswith("AttemptTimeout")

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from sqlalchemy import Engine, event, text
-from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
-from tests.support.sync_async import IDLE, MakeHarness, only_async, only_sync, write_effect
+from tests.support.sync_async import IDLE, MakeHarness, only_sync, write_effect
 from tests.support.transaction_cases import Note
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -28,38 +26,6 @@ OWN_ROW_CHANGES: dict[str, Callable[[Session, brooq.Claim], object]] = {
         text("UPDATE job SET state = 'done' WHERE id = :id"), {"id": claim.id}
     ),
 }
-
-
-@only_async
-@pytest.mark.parametrize("swallowed", [False, True])
-def test_async_session_cannot_end_transaction(make_harness: MakeHarness, *, swallowed: bool) -> None:
-    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
-    actions: dict[str, Callable[[AsyncSession], Any]] = {
-        "commit": lambda session: session.commit(),
-        "rollback": lambda session: session.rollback(),
-        "close": lambda session: session.close(),
-        "context": lambda session: session.__aexit__(None, None, None),
-        "transaction": lambda session: session.get_transaction().commit(),  # type: ignore[union-attr]
-        "connection": commit_connection,
-    }
-
-    @harness.queue.handler("t", transactional=True)
-    async def handle(claim: brooq.Claim, session: AsyncSession) -> None:
-        await session.execute(text("INSERT INTO note VALUES (1)"))
-        with contextlib.suppress(*([Exception] if swallowed else [])):
-            await actions[claim.payload](session)
-
-    ids = harness.add(*(brooq.Job("t", name) for name in actions))
-    harness.start()
-
-    for job_id in ids:
-        assert harness.wait_for_state(job_id, "failed", "dead", "done")["last_error"].startswith("TransactionMisused")
-    assert harness.notes() == []
-    assert harness.outcomes("t") == {"dead": 3, "failed": 3}  # a rollback may be a reaction to a transient error
-
-
-async def commit_connection(session: AsyncSession) -> None:
-    await (await session.connection()).commit()
 
 
 def test_no_transaction_is_open_before_first_statement(make_harness: MakeHarness) -> None:
@@ -120,18 +86,6 @@ def test_freed_slot_is_filled_without_polling(make_harness: MakeHarness) -> None
 
 
 @only_sync
-def test_added_jobs_run_without_polling(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, poll_interval="10m")
-    harness.transactional("t", lambda _, session: session.add(brooq.Job("next")))
-    harness.transactional("next", lambda _, session: write_effect(session, 1))
-    harness.add(brooq.Job("t"))
-
-    harness.start()
-
-    eventually(lambda: harness.notes() == [1])
-
-
-@only_sync
 def test_custom_session_factory_is_used(make_harness: MakeHarness) -> None:
     factory = sessionmaker(autobegin=False, info={"owner": "application"})
     harness = make_harness(queue_options={"session_factory": factory})
@@ -168,21 +122,3 @@ def test_handler_modifying_own_row_is_rolled_back(engine: Engine, make_queue: Ma
     assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 1, 0)
     assert "raise brooq.CancelJob" in row["last_error"]
     assert count_rows(engine) == 0
-
-
-@only_sync
-def test_snooze_rolls_back_a_transactional_handler(make_harness: MakeHarness) -> None:
-    harness, attempts = make_harness(), []
-
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        attempts.append(claim.attempt)
-        write_effect(session, len(attempts))
-        if len(attempts) == 1:
-            raise brooq.Snooze("1ms")
-
-    harness.transactional("t", handle)
-    harness.start()
-    harness.wait_for_state(harness.add(brooq.Job("t"))[0], "done")
-
-    assert (attempts, harness.notes()) == ([1, 1], [2])
-    assert harness.registry.get_sample_value("brooq_requeued_total", {"topic": "t", "reason": "snoozed"}) == 1

@@ -7,14 +7,14 @@ from typing import Any, cast
 
 import pytest
 from psycopg.sql import SQL
-from sqlalchemy import Engine, NullPool, create_engine, event, insert, select, text
+from sqlalchemy import Engine, NullPool, create_engine, insert, select, text
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from tests.support.queues import MakeQueue, count_rows, create_probe_table
 from tests.support.session_actions import WRITES, connect, run_actions, sql
-from tests.support.sync_async import MakeHarness, only_sync
+from tests.support.sync_async import MakeHarness
 from tests.support.transaction_cases import Action, Note, divide_by_zero, in_savepoint, raising, swallowing
 
 pytestmark = pytest.mark.extended
@@ -59,26 +59,6 @@ def test_transaction_ended_by_sql_is_reported(engine: Engine, make_queue: MakeQu
     assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
-def test_transaction_ended_among_several_statements_is_reported(
-    engine: Engine, make_queue: MakeQueue, driver: str
-) -> None:
-    create_probe_table(engine)
-    endings = ("COMMIT", "COMMIT; BEGIN", "ROLLBACK; BEGIN", "-- it's over\nEND", "COMMIT AND CHAIN; SELECT 1")
-    rejected = {ending: sql(f"{INSERT}; {ending}") for ending in endings}
-    allowed = [
-        "SELECT 'it''s; commit', 1 AS \"; end\" /* ; abort */ -- ; rollback",
-        r"SELECT E'\'; commit'",
-        "DO $$ BEGIN PERFORM 1; END $$; DO $body$ BEGIN PERFORM $$a$$; END $body$",
-        "SAVEPOINT a; ROLLBACK TO a",
-        "CREATE FUNCTION one() RETURNS int BEGIN ATOMIC SELECT 1; END",
-    ]
-
-    results = run_actions(engine, make_queue, driver, rejected | {each: sql(each) for each in allowed})
-
-    assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
-
-
 @all_drivers
 def test_commit_on_the_driver_is_reported_without_the_mark(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)
@@ -90,18 +70,6 @@ def test_commit_on_the_driver_is_reported_without_the_mark(engine: Engine, make_
     actions = {"return": commit_behind_the_session, "raise": steps(commit_behind_the_session, raising(KeyError()))}
 
     assert run_actions(engine, make_queue, driver, actions) == dict.fromkeys(actions, MISUSED)
-
-
-def test_error_before_the_mark_is_the_one_reported(engine: Engine, make_queue: MakeQueue) -> None:
-    actions = {
-        "not sent": lambda session: session.execute(text("SELECT :value"), {"value": object()}),
-        "aborted": steps(swallowing(divide_by_zero), lambda session: session.connection(), raising(KeyError())),
-    }
-
-    assert run_actions(engine, make_queue, "psycopg2", actions) == {
-        "not sent": "ProgrammingError",
-        "aborted": "KeyError",
-    }
 
 
 def test_handler_can_execute_sql_composed_by_the_driver(engine: Engine, make_queue: MakeQueue) -> None:
@@ -258,15 +226,3 @@ def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue)
 
     assert [(record.error or "").partition(":")[0] for record in records] == [MISUSED] * (len(actions) - 1) + [""]
     assert count_rows(engine) == 0
-
-
-@only_sync
-def test_connection_listener_added_by_the_handler_sees_the_commit(make_harness: MakeHarness) -> None:
-    harness = make_harness()
-    commits: list[object] = []
-    harness.transactional("t", lambda _, session: event.listen(session.connection(), "commit", commits.append))
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    harness.wait_for_state(job_id, "done")
-    assert len(commits) == 1

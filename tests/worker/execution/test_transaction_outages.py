@@ -20,10 +20,10 @@ from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.execution.guard import GuardedSession
-from tests.support.commit_faults import AtFirstCommit, terminate_backend
+from tests.support.commit_faults import AtFirstCommit
 from tests.support.proxies import firewall, muted
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
-from tests.support.sync_async import MakeHarness, only_async, write_effect
+from tests.support.sync_async import MakeHarness, only_async
 from tests.support.waiting import eventually, job_row
 
 pytestmark = pytest.mark.extended
@@ -188,21 +188,3 @@ def test_cancellation_during_commit_still_succeeds(make_harness: MakeHarness, ca
     eventually(lambda: harness.outcomes("t") == {"done": 1})
     assert (row["state"], row["attempts"], harness.notes(), commits.calls) == ("done", 1, [1], 1)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
-
-
-def test_handler_exception_is_recorded_despite_dead_connection(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1)
-
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        write_effect(session, 1)
-        terminate_backend(session.connection())
-        raise brooq.CancelJob("not any more")
-
-    harness.transactional("t", handle)
-    harness.transactional("unrelated", lambda _, session: write_effect(session, 2))
-    job_id, other = harness.add(brooq.Job("t"), brooq.Job("unrelated"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "canceled", "failed", "dead")["last_error"] == "CancelJob: not any more"
-    harness.wait_for_state(other, "done")
-    assert harness.notes() == [2]

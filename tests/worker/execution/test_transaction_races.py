@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import logging
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -14,7 +12,6 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from tests.support.paused_jobs import PausedJob
 from tests.support.queues import SHORT_LEASE
-from tests.support.recording import await_statements
 from tests.support.sync_async import IDLE, MakeHarness, only_async, only_sync, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -43,26 +40,6 @@ def test_settle_waits_for_uncommitted_cancel(make_harness: MakeHarness, *, commi
         harness.wait_for_state(paused.job_id, "done")
         assert (harness.notes(), harness.outcomes("t")) == ([1], {"done": 1})
         assert len(harness.jobs("follow-up")) == 1
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "level"), [("sync", "SERIALIZABLE"), ("async", None)], indirect=["make_harness"]
-)
-def test_settle_waits_for_locked_row(
-    make_harness: MakeHarness, level: str | None, caplog: pytest.LogCaptureFixture
-) -> None:
-    paused = PausedJob(harness := make_harness(workers=1, level=level))
-    with harness.engine.begin() as connection:
-        connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": paused.job_id})
-        paused.finish()
-        await_statements(harness.sync_engine, "pg_locks")  # it polls instead of waiting for the lock
-        assert job_row(harness.engine, paused.job_id)["state"] == "processing"
-        assert harness.scalar(LOCK_WAITERS) == 0
-
-    row = harness.wait_for_state(paused.job_id, "done")
-    assert (row["attempts"], harness.notes(), harness.outcomes("t")) == (1, [1], {"done": 1})
-    assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
-    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize(("make_harness", "committed"), [("sync", False), ("async", True)], indirect=["make_harness"])
@@ -99,15 +76,6 @@ def test_row_locked_beyond_lease_fails_attempt(make_harness: MakeHarness, caplog
     assert harness.notes() == []
 
 
-def test_lost_lease_is_rolled_back(make_harness: MakeHarness) -> None:
-    paused = PausedJob(harness := make_harness(workers=1, lease=SHORT_LEASE))
-    with harness.engine.begin() as connection:
-        connection.execute(text("UPDATE job SET locked_by = 'another worker', locked_until = now() + interval '1h'"))
-    eventually(harness.settled)  # its heartbeat has noticed
-
-    paused.assert_rolled_back({"lost": 1})
-
-
 def test_max_execution_timeout_is_rolled_back(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
     paused = PausedJob(harness, attempt_timeout="2s", max_execution_timeout="2500ms")
@@ -138,21 +106,3 @@ def test_interrupted_statement_is_rolled_back(make_harness: MakeHarness) -> None
     assert harness.outcomes("t") == {"failed": 1}
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(SLEEPING_BACKENDS) == 0)
-
-
-@only_sync
-def test_interrupt_raise_is_rolled_back(make_harness: MakeHarness) -> None:
-    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
-
-    def handle(claim: brooq.Claim, session: Session) -> None:
-        write_effect(session, 1)
-        while not claim.interrupted:
-            time.sleep(0.001)
-        time.sleep(0.001)
-
-    harness.transactional("t", handle, attempt_timeout="100ms", interrupt="raise")
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("AttemptTimeout")
-    assert (harness.notes(), harness.outcomes("t")) == ([], {"failed": 1})

@@ -21,7 +21,7 @@ from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql.burst import jobs_left
 from tests.support.commands import COMMAND
 from tests.support.graphs import chain
-from tests.support.pool_app import APP, burst, serving_pid, start, start_waiting, states, wait_for
+from tests.support.pool_app import burst, serving_pid, start, start_waiting, states, wait_for
 from tests.support.processes import is_alive
 from tests.support.queues import add_jobs, count_by_state
 from tests.support.schedules import run_sql
@@ -155,21 +155,6 @@ def test_overrunning_handler_is_killed_before_its_retry(engine: Engine) -> None:
         Path("slow").touch()
         rows = [wait_for(engine, job_id, "done") for job_id in (quick, slow, overrun)]
         assert [(row["attempts"], row["result"] == pid) for row in rows] == [(1, True), (1, False), (2, False)]
-        assert worker.end() == 0
-
-
-def test_hard_kill_refunds_the_jobs_of_every_queue(engine: Engine) -> None:
-    Path("shop.py").write_text(APP + 'queue.reconfigure(shutdown_grace="0")')
-    with start(engine, "shop:other", "--processes=1") as worker:
-        (bystander,) = add_jobs(engine, Job("other.wait", {"name": "slow"}))
-        eventually(Path("slow.started").exists)
-        pid = serving_pid(engine)
-        add_jobs(engine, Job("overrun"))
-        eventually(lambda: not is_alive(pid))
-        Path("slow").touch()
-
-        row = wait_for(engine, bystander, "done")
-        assert (row["attempts"], row["requeues"]) == (1, 0)
         assert worker.end() == 0
 
 

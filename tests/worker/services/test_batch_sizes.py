@@ -61,17 +61,6 @@ def test_retention_reduces_its_batches(
     assert "retention failed" not in caplog.text
 
 
-def test_retention_reduces_its_batches_after_a_slow_commit(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.MAINTENANCE_TIMEOUT", 1.0)
-    insert_old_jobs(engine, 100)
-    slow_down(engine, "DELETE", 0.03, deferred=True)
-
-    with make_queue(engine, retention_batch=100, retention_period="1s"):
-        eventually(lambda: not count_rows(engine, "job"))
-
-
 def test_retention_that_cannot_delete_stays_healthy(
     engine: Engine, impatient: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:

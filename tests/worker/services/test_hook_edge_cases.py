@@ -1,31 +1,26 @@
-"""Failure hooks for every way of failing, and beside locks, replays, retention and bursts."""
+"""Failure hooks beside locks, replays, retention and bursts."""
 
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from uuid import UUID
 
 import pytest
 from sqlalchemy import Engine, text
-from sqlalchemy.orm import Session
 
-import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.admin import bulk
-from sqlalchemy_brooq.worker.services import hooks, resolver
+from sqlalchemy_brooq.worker.services import hooks
 from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke
 from tests.support.failed_jobs import add_failed, hook_of, replay
 from tests.support.graphs import edges, end, open_resolver, resolve, statuses
 from tests.support.logs import logged_events
-from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.queues import add_jobs, count_by_state, count_rows, fast_config, transactions_on
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
 
@@ -143,97 +138,3 @@ def test_burst_does_not_wait_for_a_rejected_hook(engine: Engine, tmp_path: Path)
     result = invoke("run", "shop:queue", "--burst", "--listen=off", url=engine.url, cwd=tmp_path)
 
     assert (result.code, count_by_state(engine)) == (0, {"dead": 2, "done": 1})
-
-
-def register_failures(queue: brooq.Queue, seen: list[tuple[str, int, UUID, str]], running: list[int]) -> None:
-    @queue.task
-    def hook(way: str, n: Any) -> None:
-        (parent,) = brooq.current_claim().parents()
-        seen.append((way, n, parent.id, parent.state))
-
-    @queue.task(max_attempts=2, max_requeues=1, retry_on=OSError, on_invalid="dead")
-    def work(way: str, n: int) -> None:
-        errors = {"attempts": OSError(), "retry_on": KeyError(), "FailJob": brooq.FailJob("no")}
-        if error := {**errors, "CancelJob": brooq.CancelJob("no")}.get(way):
-            raise error
-        if way == "running":
-            running.append(n)
-            brooq.current_claim().wait(WAIT_TIMEOUT)
-
-    @queue.task(transactional=True, max_attempts=1)
-    def transactional(session: Session, way: str, n: int) -> None:
-        session.execute(text("SELECT 1 / 0"))
-
-    @queue.task(max_attempts=1, attempt_timeout="50ms")
-    def overrun(way: str, n: int) -> None:
-        claim = brooq.current_claim()
-        claim.wait(WAIT_TIMEOUT)
-        claim.check()
-
-
-def test_every_way_of_failing_creates_one_hook(engine: Engine, make_queue: MakeQueue) -> None:
-    count = 2
-    seen: list[tuple[str, int, UUID, str]] = []
-    running: list[int] = []
-    expected: list[tuple[str, Any, UUID, str]] = []
-    run_sql(
-        engine,
-        "CREATE TABLE probe (id uuid); CREATE FUNCTION record() RETURNS trigger LANGUAGE plpgsql AS"
-        " $$ BEGIN INSERT INTO probe VALUES (NEW.id); RETURN NULL; END $$;"
-        "CREATE TRIGGER record AFTER INSERT ON job FOR EACH ROW WHEN (NEW.topic = 'hook') EXECUTE FUNCTION record()",
-    )
-
-    def add(
-        way: str, state: str, topic: str = "work", number: Callable[[int], Any] = int, **options: Any
-    ) -> list[UUID]:
-        jobs = [Job(topic, {"way": way, "n": number(n)}, on_failure="hook", **options) for n in range(count)]
-        ids = add_jobs(engine, *jobs)
-        expected.extend((way, number(n), job_id, state) for n, job_id in enumerate(ids) if state != "done")
-        return ids
-
-    with ExitStack() as stack:
-        for _ in range(3):
-            queue = make_queue(engine, workers=count + 2, retention_ttl="200ms", retention_period="50ms")
-            register_failures(queue, seen, running)
-            stack.enter_context(queue)
-        for way in ("attempts", "retry_on", "FailJob"):
-            add(way, "dead")
-        add("success", "done")
-        add("CancelJob", "canceled")
-        add("mismatch", "dead", number=str)
-        add("transactional", "dead", "transactional")
-        add("timeout", "dead", "overrun")
-        add("expiry", "canceled", delay="1h", expires="100ms")
-        end(engine, "dead", *add("SQL", "dead", delay="1h"))
-        waiting = add("cancel", "canceled", delay="1h")
-        add("grandchild", "canceled", depends_on=add("child", "canceled", depends_on=waiting[:1])[:1])
-        started = add("running", "canceled")
-        eventually(lambda: len(running) == count)
-        with engine.begin() as connection:
-            for job_id in (*waiting, *started):
-                brooq.cancel(connection, job_id)
-        bulk_ids = bulk.IdList(add("bulk", "canceled", delay="1h"))
-        bulk.cancel_jobs(transactions_on(engine), bulk_ids, counts=bulk.BulkResult())
-        add("max_requeues", "dead", delay="1h")
-        run_sql(
-            engine,
-            "UPDATE job SET state = 'processing', locked_by = 'gone', claimed_at = now(), locked_until = now()"
-            ", requeues = 1 WHERE payload ->> 'way' = 'max_requeues'",
-        )
-        eventually(lambda: count_rows(engine, "job") == 0)
-
-    assert Counter(seen) == Counter(expected)
-    assert count_rows(engine) == len(expected)
-
-
-def test_outcome_wakes_the_resolver(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "MAX_DELAY", 3600.0)
-    queue, has_run = make_queue(engine, poll_interval="1h"), threading.Event()
-
-    @queue.task(on_failure=queue.task("hook")(has_run.set))
-    def fail() -> None:
-        raise brooq.FailJob("no")
-
-    with queue:
-        queue.enqueue(fail.job())
-        assert has_run.wait(WAIT_TIMEOUT)

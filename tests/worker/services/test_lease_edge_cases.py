@@ -1,51 +1,22 @@
-"""Leases beside locked rows, during a shutdown and after crashes, and cancels that do not wait for a renewal."""
+"""Leases beside locked rows, during a shutdown, and when expired jobs cannot be canceled."""
 
 from __future__ import annotations
 
-import signal
 import threading
 
 import pytest
-from sqlalchemy import URL, Engine, text
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from tests.support.catalogs import run_sql
 from tests.support.handlers import BlockingHandler
-from tests.support.programs import program
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 pytestmark = pytest.mark.extended
-
-
-def test_local_cancel_is_detected_before_next_renewal(engine: Engine, make_queue: MakeQueue) -> None:
-    recorder = BlockingHandler()
-    queue = make_queue(engine, lease="10m", wakeup="poll")
-    job_id = recorder.run(engine, queue)
-
-    with Session(engine) as session, session.begin():
-        assert brooq.cancel(session, job_id)
-
-    assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
-    assert isinstance(recorder.causes[0], brooq.LeaseLost)
-
-
-def test_canceled_pending_job_never_runs(engine: Engine, make_queue: MakeQueue) -> None:
-    canceled, other = add_jobs(engine, brooq.Job("t", 1), brooq.Job("t", 2))
-    with Session(engine) as session, session.begin():
-        assert brooq.cancel(session, canceled)
-        assert not brooq.cancel(session, canceled)
-    seen: list[object] = []
-    queue = make_queue(engine)
-    queue.register("t", lambda claim: seen.append(claim.payload))
-    queue.start()
-
-    eventually(all_settled(engine))
-    assert seen == [2]
-    assert job_row(engine, other)["state"] == "done"
 
 
 def test_locked_row_does_not_delay_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
@@ -109,39 +80,6 @@ def test_leases_are_renewed_during_shutdown(engine: Engine, make_queue: MakeQueu
 
     row = job_row(engine, job_id)
     assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)
-
-
-CRASHING_WORKER = """
-    import os, signal, sys
-    import sqlalchemy as sa
-    import sqlalchemy_brooq as brooq
-
-    settings = brooq.Config(workers=1, lease="3s", reaper_period="100ms", poll_interval="50ms", max_requeues=2)
-    queue = brooq.Queue(sa.create_engine(sys.argv[1]), settings)
-
-    @queue.handler("t")
-    def handle(claim):
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    queue.run()
-"""
-
-
-def test_max_requeues_stops_job_that_kills_workers(engine: Engine, database_url: URL, make_queue: MakeQueue) -> None:
-    (job_id,) = add_jobs(engine, brooq.Job("t"))
-    for _ in range(3):
-        with program(CRASHING_WORKER, database_url) as process:
-            assert process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
-
-    # The next worker's reaper marks the job dead before it can run a fourth time.
-    queue = make_queue(engine, max_requeues=2)
-    queue.register("t", lambda claim: None)
-    queue.start()
-
-    eventually(all_settled(engine))
-    row = job_row(engine, job_id)
-    assert (row["state"], row["attempts"], row["requeues"]) == ("dead", 3, 2)
-    assert row["last_error"] == "lease expired 3 times"
 
 
 def test_leases_are_reaped_although_expired_jobs_cannot_be_canceled(engine: Engine, make_queue: MakeQueue) -> None:

@@ -24,14 +24,7 @@ from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.services.leases import Heartbeat, Watchdog
-from sqlalchemy_brooq.worker.store import (
-    START,
-    Backlog,
-    DispatchResult,
-    JobStore,
-    ReapedJob,
-    SearchResult,
-)
+from sqlalchemy_brooq.worker.store import START, Backlog, DispatchResult, JobStore, ReapedJob, SearchResult
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.handlers import BlockingHandler
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state

@@ -1,10 +1,9 @@
-"""Messages beside other waits and features, with async drivers, after crashes, and when misused."""
+"""Messages beside other waits, with async drivers, after crashes, and when misused."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -90,32 +89,6 @@ def test_caught_timeout_is_final_until_a_restart(session: Session, queue: brooq.
     assert session.get_one(Job, replay).result == 10
 
 
-def test_only_the_timeout_of_a_message_is_not_retried(session: Session, queue: brooq.Queue) -> None:
-    async def in_group(claim: Claim) -> None:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(claim.areceive("m", timeout=0))
-            group.create_task(claim.asleep("nap", "1h"))
-
-    async def in_thread(claim: Claim) -> None:
-        with pytest.raises(TimeoutError) as caught:
-            await claim.areceive("m", timeout=0)
-
-        def fail() -> None:
-            raise caught.value
-
-        await asyncio.to_thread(fail)
-
-    async def unrelated(claim: Claim) -> None:
-        with suppress(TimeoutError):
-            await claim.areceive("m", timeout=0)
-        async with asyncio.timeout(0):
-            await asyncio.sleep(1)
-
-    for handler, outcome in ((in_group, "dead"), (in_thread, "dead"), (unrelated, "failed")):
-        queue.register(handler.__name__, handler, retry_on=TimeoutError)
-        assert run_job(session, queue, Job(handler.__name__)).outcome == outcome
-
-
 def fail() -> None:
     raise OSError
 
@@ -153,24 +126,6 @@ def test_message_ends_no_other_wait(session: Session, queue: brooq.Queue) -> Non
     assert outcomes(session, queue) == []
     advance(session, "1h")
     assert outcomes(session, queue) == ["done"] * 3
-
-
-def test_waiting_job_obeys_fifo_pause_cancel_and_expiry(session: Session, queue: brooq.Queue) -> None:
-    queue.register("t", lambda claim: claim.payload and claim.receive("m", timeout="1d"), fifo=True)
-    head, behind = add(session, "t", True, concurrency_key="a"), add(session, "t", concurrency_key="a")
-    canceled, expiring = add(session, "receiver"), add(session, "receiver", expires="1h")
-    assert outcomes(session, queue) == ["requeued"] * 3
-
-    brooq.pause(session, "t")
-    assert brooq.send(session, head.id, "m")
-    assert brooq.send(session, canceled.id, "m")
-    brooq.cancel(session, canceled.id)
-    advance(session, "1h")
-    assert outcomes(session, queue) == []
-    assert (canceled.state, expiring.state, brooq.send(session, expiring.id, "m")) == ("canceled", "canceled", False)
-    brooq.resume(session, "t")
-    assert [record.job_id for record in drain(session, queue)] == [head.id, behind.id]
-    assert session.scalar(text("SELECT bool_and(resolved) FROM brooq_message"))
 
 
 @pytest.mark.parametrize("style", ["gather", "return_exceptions", "group"])

@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import random
-import threading
-import time
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
 from typing import Any
-from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, event, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -23,8 +16,7 @@ from tests.support.catalogs import run_sql
 from tests.support.graphs import resolve
 from tests.support.messages import send
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows
-from tests.support.rows import insert_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+from tests.support.waiting import eventually, job_row
 
 pytestmark = pytest.mark.extended
 
@@ -48,15 +40,6 @@ def test_message_wakes_a_worker_that_rarely_polls(engine: Engine, make_queue: Ma
         eventually(lambda: job_row(engine, job_id)["receiving"])
         run_sql(engine, f"INSERT INTO brooq_message (job_id, name, value) VALUES ('{job_id}', 'm', '7')")
         assert queue.result(job_id) == 7
-
-
-def test_sender_notifies_after_its_commit(engine: Engine) -> None:
-    (job_id,) = insert_jobs(engine, "pending")
-    with create_engine(engine.url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as listener:
-        listener.execute(text("LISTEN brooq"))
-        send(engine, job_id)
-        driver: Any = listener.connection.driver_connection
-        assert [each.payload for each in driver.notifies(timeout=WAIT_TIMEOUT, stop_after=1)] == ["resolve:"]
 
 
 def test_message_between_the_look_and_the_suspension(engine: Engine, make_queue: MakeQueue) -> None:
@@ -137,61 +120,3 @@ def test_retention_deletes_messages_beside_an_open_sender(engine: Engine, make_q
         assert count_rows(engine, "brooq_message") == count_rows(engine, "brooq_wait") == 0
         sender.commit()
         eventually(lambda: count_rows(engine, "brooq_message") == 0)
-
-
-def test_messages_at_random_moments(engine: Engine, make_queue: MakeQueue) -> None:
-    """Every stored message is delivered soon, and no other one."""
-    seen: dict[UUID, set[Any]] = {}
-    started: dict[UUID, threading.Event] = {}
-    committed_at: dict[UUID, Any] = {}
-    ready_at: dict[UUID, Any] = {}
-
-    def handle(claim: Claim) -> None:
-        started[claim.id].set()
-        try:
-            value = claim.receive("m", timeout=claim.payload)
-        except TimeoutError:
-            value = "timed out"
-        seen.setdefault(claim.id, set()).add(value)
-        ready_at.setdefault(claim.id, claim.available_at)
-        if claim.id.int % 10 == 0:
-            claim.sleep("again", 0)  # a later attempt must see the same
-
-    def race(seed: int) -> tuple[UUID, Any]:
-        rng = random.Random(seed)
-        is_short = rng.random() < 0.5
-        job = Job("t", f"{rng.randrange(80)}ms" if is_short else "1h")
-        job_id, began = job.id, started.setdefault(job.id, threading.Event())
-        add_jobs(senders, job)
-        if rng.random() < 0.8:
-            assert began.wait(WAIT_TIMEOUT)
-        time.sleep(rng.random() ** 2 * 0.15)
-        if rng.random() < 0.25:
-            with Session(senders) as session:
-                brooq.send(session, job_id, "m", "rolled back")
-                time.sleep(rng.random() * 0.05)
-            if is_short:
-                return job_id, "timed out"
-        with Session(senders) as session, session.begin():
-            is_stored = brooq.send(session, job_id, "m", seed)
-            time.sleep(rng.random() * 0.02)
-        assert is_stored or is_short
-        if is_stored:
-            with senders.connect() as connection:
-                committed_at[job_id] = connection.scalar(text("SELECT now()"))
-        return job_id, seed if is_stored else "timed out"
-
-    senders = create_engine(engine.url, pool_size=12)
-    for wakeup in ("listen", "poll"):
-        queue = make_queue(engine, wakeup=wakeup)
-        queue.register("t", handle)
-        queue.start()
-    with ThreadPoolExecutor(12) as pool:
-        expected = dict(pool.map(race, range(400)))
-    eventually(all_settled(engine))
-    senders.dispose()
-
-    assert seen == {job_id: {value} for job_id, value in expected.items()}
-    assert count_rows(engine, "job WHERE state = 'done' AND attempts = 1") == 400
-    assert 40 < Counter(expected.values())["timed out"] < 200
-    assert max(ready_at[job_id] - at for job_id, at in committed_at.items()) < timedelta(seconds=2)

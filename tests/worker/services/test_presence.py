@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import socket
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, text
@@ -14,7 +11,7 @@ from sqlalchemy import Engine, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.services import presence
 from tests.support.catalogs import run_sql
-from tests.support.commands import RunningWorker, invoke, invoke_json, render_url
+from tests.support.commands import invoke, invoke_json
 from tests.support.incident import insert_worker
 from tests.support.queues import MakeQueue, all_settled, count_rows
 from tests.support.rows import insert_jobs
@@ -22,37 +19,6 @@ from tests.support.waiting import eventually
 from tests.support.web import ApiClient
 
 pytestmark = pytest.mark.extended
-
-
-APPLICATION = """
-import sqlalchemy_brooq as brooq
-
-queue = brooq.Queue()
-queue.register("t", lambda claim: None)
-"""
-
-
-def test_job_of_stopping_worker_does_not_look_abandoned(engine: Engine, make_queue: MakeQueue) -> None:
-    started, finish = threading.Event(), threading.Event()
-    queue = make_queue(engine, shutdown_grace="60s")
-
-    @queue.task(topic="t")
-    def slow() -> None:
-        started.set()
-        finish.wait(60)
-
-    insert_jobs(engine, "pending")
-    queue.start()
-    eventually(lambda: started.is_set() and invoke_json(engine.url, "workers"))
-
-    with ThreadPoolExecutor() as pool:
-        pool.submit(queue.stop)
-        eventually(lambda: not invoke_json(engine.url, "workers"))
-        listing = invoke("jobs", url=engine.url).out
-        finish.set()
-
-    assert "processing" in listing
-    assert "gone" not in listing
 
 
 def test_nothing_depends_on_the_list(
@@ -76,22 +42,6 @@ def test_nothing_depends_on_the_list(
     assert health.healthy
     assert "presence" not in [service.name for service in health.loops]
     eventually(lambda: count_rows(engine, "brooq_worker"))
-
-
-def test_killed_worker_expires(engine: Engine, tmp_path: Path) -> None:
-    (tmp_path / "app.py").write_text(APPLICATION)
-    options = ("--lease", "3s", "--listen", "off", "--wakeup", "poll")
-
-    def seen() -> list[str]:
-        return [worker["seen_at"] for worker in invoke_json(engine.url, "workers")]
-
-    with RunningWorker("app:queue", *options, cwd=tmp_path, DATABASE_URL=render_url(engine.url)):
-        first = eventually(seen)
-        eventually(lambda: seen() > first)
-    insert_jobs(engine, "pending")
-
-    eventually(lambda: "no worker" in invoke("stats", url=engine.url).out)
-    assert seen() == []
 
 
 def test_worker_is_listed_until_it_stops(

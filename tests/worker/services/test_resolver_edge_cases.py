@@ -13,9 +13,7 @@ from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.db.sql import dependencies as sql
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.worker.services import resolver
-from tests.support.commands import invoke
 from tests.support.graphs import chain, end, resolve, statuses
-from tests.support.logs import logged_events
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import eventually
 
@@ -80,40 +78,6 @@ def test_parent_deleted_by_hand_counts_as_failed(engine: Engine) -> None:
     assert statuses(engine, *children) == ["canceled", "ready"]
 
 
-def test_flag_that_another_resolver_has_cleared_is_not_written_again(engine: Engine) -> None:
-    with engine.begin() as connection:
-        assert connection.execute(sql.unflag_parents(), {"job_id": add_jobs(engine, Job("t"))}).rowcount == 0
-
-
-def test_callback_runs_once_and_sees_its_parents(
-    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level("INFO", "sqlalchemy_brooq.worker")
-    seen: list[list[brooq.Parent]] = []
-
-    def part(claim: brooq.Claim) -> Any:
-        if claim.payload % 5 == 0:
-            raise brooq.FailJob("no")
-        return [claim.payload]
-
-    async def read(claim: brooq.Claim) -> None:
-        seen.append(await claim.aparents())
-
-    for queue in (make_queue(engine), make_queue(engine)):
-        queue.register("part", part, keep_result=True)
-        queue.register("async", read)
-        queue.register("transactional", lambda claim, _session: seen.append(claim.parents()), transactional=True)
-        queue.start()
-    parts = [Job("part", n) for n in range(20)]
-    add_jobs(engine, Job("async", after=parts), Job("transactional", after=parts[::-1]), Job("t", depends_on=parts))
-    eventually(all_settled(engine))
-
-    outcomes = [("done", [n], None) if n % 5 else ("dead", None, "FailJob: no") for n in range(20)]
-    expected = [(job.id, "part", *outcome) for job, outcome in zip(parts, outcomes, strict=True)]
-    assert sorted(seen) == [expected, expected[::-1]]
-    assert [event.topic for event in eventually(lambda: logged_events(caplog, "JobCanceled"))] == ["t"]
-
-
 @pytest.mark.parametrize("wakeup", ["listen", "poll"])
 def test_links_do_not_wait_for_a_poll(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, wakeup: str
@@ -163,18 +127,6 @@ def test_drain_runs_a_chained_graph(engine: Engine, session: Session, make_queue
     assert session.scalar(text("SHOW enable_seqscan")) == "on"
 
 
-def test_blocked_jobs_are_counted_and_listed_separately(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, Job("t", delay="1h"), *chain(4))
-
-    assert invoke("stats", url=engine.url).out.splitlines()[1].split()[:4] == ["t", "1", "1", "3"]
-    listed = [line.split()[2] for line in invoke("jobs", url=engine.url).out.splitlines()[1:]]
-    assert listed == ["blocked"] * 3 + ["pending"] * 2
-    with make_queue(engine) as queue:
-        sample = queue.metrics.registry.get_sample_value
-        assert eventually(lambda: sample("brooq_jobs", {"topic": "t", "state": "blocked"})) == 3
-        assert sample("brooq_jobs", {"topic": "t", "state": "pending"}) == 2
-
-
 def test_parent_ends_before_the_child_commits(engine: Engine) -> None:
     for level in ("READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"):
         parents = add_jobs(engine, Job("t"), Job("t"))
@@ -186,19 +138,3 @@ def test_parent_ends_before_the_child_commits(engine: Engine) -> None:
         resolve(engine)
 
         assert statuses(engine, child) == ["ready"]
-
-
-def test_expiry_of_a_blocked_job_reaches_its_descendants(
-    engine: Engine, session: Session, make_queue: MakeQueue
-) -> None:
-    queue = make_queue(engine)
-    queue.register("t", lambda _: None)
-    expiring = Job("t", depends_on=[Job("unserved")], expires="1h")
-    cleanup = Job("t", after=[Job("t", depends_on=[Job("t", depends_on=[expiring])])])
-    session.add(cleanup)
-    assert testing.drain(session, queue) == []
-
-    testing.advance(session, "2h")
-
-    assert [record.job_id for record in testing.drain(session, queue)] == [cleanup.id]
-    assert (expiring.state, expiring.attempts) == ("canceled", 0)

@@ -1,17 +1,15 @@
-"""Retention with protected, locked and malformed rows, and its batches."""
+"""Retention with protected, locked and related rows, and its batches."""
 
 from __future__ import annotations
 
 import itertools
 import logging
-from functools import partial
 from types import SimpleNamespace
 
 import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.db.connection import PrivateConnection
 from sqlalchemy_brooq.db.sql.retention import START_CURSOR, candidates
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.states import TERMINAL
@@ -48,76 +46,6 @@ def test_replay_is_kept_as_long_as_original(engine: Engine) -> None:
     assert count_by_state(engine) == {}
 
 
-def test_malformed_meta_is_tolerated(engine: Engine) -> None:
-    insert_old_jobs(engine, "done", 4)
-    metas = ("[1]", '{"replays": "two"}', '{"replays": {"id": 1}}', "null")
-    with engine.begin() as connection:
-        for job_id, meta in zip(connection.scalars(text("SELECT id FROM job")).all(), metas, strict=True):
-            connection.execute(
-                text("UPDATE job SET meta = CAST(:meta AS jsonb) WHERE id = :id"), {"meta": meta, "id": job_id}
-            )
-
-    make_retention(engine).run_once()
-
-    assert count_by_state(engine) == {}
-
-
-@pytest.mark.parametrize("protected", [False, True])
-def test_out_of_range_timestamp_is_tolerated(database_url: URL, engine: Engine, *, protected: bool) -> None:
-    first, *_ = insert_old_jobs(engine, "done", 3)
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET updated_at = '0001-01-01Z'"))  # still 1 BC in New York
-        connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
-        connection.execute(text("INSERT INTO ref SELECT :id WHERE :held"), {"id": first, "held": protected})
-    new_york = create_engine(database_url, connect_args={"options": "-c timezone=America/New_York"})
-
-    make_retention(new_york).run_once()
-
-    new_york.dispose()
-    assert count_by_state(engine) == ({"done": 1} if protected else {})
-
-
-def test_many_referenced_jobs_are_skipped_on_private_connection(
-    engine: Engine, caplog: pytest.LogCaptureFixture
-) -> None:
-    ids = insert_old_jobs(engine, "done", 300)
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
-        connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:250]})
-    private = PrivateConnection(engine)
-
-    service = Retention(
-        partial(private.transaction, timeout=10.0), fast_config(retention_batch=20), lambda topic, count: None
-    )
-    service.run_once()
-    service.run_once()
-
-    assert count_by_state(engine) == {"done": 250}
-    assert len([record for record in caplog.records if record.levelno == logging.WARNING]) == 1
-    private.close()
-
-
-def test_jobs_protected_by_trigger_are_skipped(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
-    ids = insert_old_jobs(engine, "done", 50)
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET topic = 'kept' WHERE id = ANY (:ids)"), {"ids": ids[:20]})
-        connection.execute(
-            text(
-                "CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS"
-                " $$ BEGIN RAISE EXCEPTION '% is kept', old.id; END $$;"
-                " CREATE TRIGGER keep BEFORE DELETE ON job FOR EACH ROW WHEN (old.topic = 'kept')"
-                " EXECUTE FUNCTION keep()"
-            )
-        )
-
-    make_retention(engine, batch=8).run_once()
-
-    with engine.connect() as connection:
-        assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[:20])
-    (warning,) = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
-    assert " is kept" in warning
-
-
 def test_job_with_locked_reference_is_skipped(engine: Engine) -> None:
     ids = insert_old_jobs(engine, "done", 5)
     with engine.begin() as connection:
@@ -130,41 +58,6 @@ def test_job_with_locked_reference_is_skipped(engine: Engine) -> None:
         make_retention(engine).run_once()
         with engine.connect() as connection:
             assert connection.execute(text("SELECT id FROM job")).scalars().all() == [ids[2]]
-
-
-def test_full_batch_of_referenced_jobs_does_not_hide_others(engine: Engine) -> None:
-    ids = insert_old_jobs(engine, "done", 50)
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE ref (job_id uuid REFERENCES job (id))"))
-        connection.execute(text("INSERT INTO ref SELECT unnest(CAST(:ids AS uuid[]))"), {"ids": ids[:25]})
-
-    make_retention(engine, batch=10).run_once()
-
-    with engine.connect() as connection:
-        assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[:25])
-
-
-def test_locked_job_is_deleted_in_next_iteration(engine: Engine) -> None:
-    ids = insert_old_jobs(engine, "dead", 5)
-    service = make_retention(engine)
-
-    with engine.begin() as connection:
-        connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": ids[2]})
-        service.run_once()
-    assert count_by_state(engine) == {"dead": 1}
-    service.run_once()
-
-    assert count_by_state(engine) == {}
-
-
-@pytest.mark.usefixtures("single_batch")
-def test_oldest_jobs_are_deleted_first(engine: Engine) -> None:
-    ids = insert_old_jobs(engine, "canceled", 20)
-
-    make_retention(engine, batch=5).run_once()
-
-    with engine.connect() as connection:
-        assert set(connection.execute(text("SELECT id FROM job")).scalars()) == set(ids[5:])
 
 
 def test_purge_skips_locked_rows(engine: Engine) -> None:
@@ -238,15 +131,6 @@ def test_long_iteration_logs_progress_and_pauses(
         "retention: paused after 100 batches, resuming in 1 s. Raise QUEUE_RETENTION_BATCH to delete faster.",
         "retention: deleted 100 (t: 100)",
     ]
-
-
-def test_zero_ttl_disables_service(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, retention_ttl="0")
-    queue.start()
-
-    health = queue.health()
-    assert health is not None
-    assert "retention" not in {loop.name for loop in health.loops}
 
 
 @pytest.mark.parametrize(

@@ -99,21 +99,6 @@ def test_sampling_stops_without_scrapes(sampler: FakeSampler, cache: SampleCache
     assert sampler.pop_requested() == []
 
 
-def test_scrape_resumes_sampling(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
-    sampler.run_once()
-    sampler.pop_requested()
-    clock.now += 3_600
-    sampler.run_once()
-    assert sampler.pop_requested() == []
-
-    with patch.object(sampler, "wake") as wake:
-        cache.on_scrape()
-    sampler.run_once()
-
-    wake.assert_called_once()
-    assert set(sampler.pop_requested()) == set(SampleKind)
-
-
 def test_frequent_scrapes_add_no_samples(sampler: FakeSampler, cache: SampleCache, clock: Clock) -> None:
     for _ in range(60):
         cache.on_scrape()

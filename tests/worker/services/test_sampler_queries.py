@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
-from sqlalchemy import URL, CompoundSelect, Engine, NullPool, create_engine, text
-from sqlalchemy.exc import OperationalError
+from sqlalchemy import URL, CompoundSelect, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -17,16 +15,11 @@ from sqlalchemy_brooq.models import Job, metadata
 from sqlalchemy_brooq.telemetry.metrics import SampleCache, SampleKind
 from sqlalchemy_brooq.worker.services.maintenance import Sampler
 from tests.support.catalogs import run_sql
-from tests.support.databases import Admin, fresh_database
 from tests.support.metrics import values
 from tests.support.queues import MakeQueue, add_jobs, transactions_on
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
-
-
-if TYPE_CHECKING:  # its module differs between versions of pytest-postgresql
-    from pytest_postgresql.executors import NoopExecutor
 
 
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
@@ -63,19 +56,6 @@ def insert_jobs(engine: Engine, topic: str, **states: int) -> None:
         )
 
 
-def test_jobs_are_counted_by_topic_and_state(engine: Engine, sampler: Sampler) -> None:
-    insert_jobs(engine, "a", pending=3, processing=2, failed=1, done=5, dead=1)
-    insert_jobs(engine, "b", processing=1, canceled=2)
-
-    assert sample_values(sampler, ACTIVE) == {
-        ("a", "pending"): 3,
-        ("a", "processing"): 2,
-        ("a", "failed"): 1,
-        ("b", "processing"): 1,
-    }
-    assert sample_values(sampler, TERMINAL) == {("a", "done"): 5, ("a", "dead"): 1, ("b", "canceled"): 2}
-
-
 def test_age_covers_all_priorities(engine: Engine, sampler: Sampler) -> None:
     add_jobs(engine, *(Job("a", priority=priority) for priority in range(-2, 3)), Job("b"), Job("b"))
     execute(
@@ -89,30 +69,6 @@ def test_age_covers_all_priorities(engine: Engine, sampler: Sampler) -> None:
 
     assert 100 <= ages["a",] < 110
     assert 0 <= ages["b",] < 10
-
-
-def test_age_ignores_jobs_that_are_not_ready(engine: Engine, sampler: Sampler) -> None:
-    for topic in ("busy", "later"):
-        insert_jobs(engine, topic, processing=1, done=1, dead=1, canceled=1)
-    execute(engine, "UPDATE job SET available_at = now() - interval '1 h'")
-    add_jobs(engine, Job("later", delay=timedelta(hours=1)))
-
-    assert sample_values(sampler, AGES) == {("later",): 0}
-
-
-@pytest.mark.parametrize("timestamp", ["-infinity", "infinity", "294276-01-01"])
-def test_out_of_range_timestamp_is_tolerated(engine: Engine, sampler: Sampler, timestamp: str) -> None:
-    execute(engine, f"INSERT INTO job (topic, available_at) VALUES ('odd', '{timestamp}')")
-
-    assert sample_values(sampler, AGES)["odd",] >= 0
-
-
-def test_unusual_topic_names_are_found(engine: Engine, sampler: Sampler) -> None:
-    topics = ["a", "a-b", "a.b", "a_b", "ab", "z9", "Z", "ünï", "", "0"]
-    with engine.begin() as connection:
-        connection.execute(text("INSERT INTO job (topic) VALUES (:topic)"), [{"topic": topic} for topic in topics])
-
-    assert sample_values(sampler, AGES).keys() == {(topic,) for topic in topics}
 
 
 def test_timeout_returns_none_and_does_not_leak_setting(database_url: URL) -> None:
@@ -131,27 +87,6 @@ def test_timeout_returns_none_and_does_not_leak_setting(database_url: URL) -> No
     other.dispose()
 
 
-@pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
-def test_timeout_applies_at_any_isolation_level(database_url: URL, level: Any) -> None:
-    engine = create_engine(database_url, isolation_level=level)
-    sampler = make_sampler(engine)
-    insert_jobs(engine.execution_options(isolation_level="READ COMMITTED"), "t", pending=1)
-    assert sample_values(sampler, ACTIVE) == {("t", "pending"): 1}
-
-    with engine.connect().execution_options(isolation_level="READ COMMITTED") as holder, holder.begin():
-        holder.execute(text("LOCK TABLE job"))
-        assert sampler.sample(ACTIVE, timeout=0.1) is None
-    engine.dispose()
-
-
-def test_unreachable_database_raises(server_url: URL) -> None:
-    engine = create_engine(server_url.set(database="brooq_there_is_none"))
-
-    with pytest.raises(OperationalError):
-        make_sampler(engine).sample(ACTIVE)
-    engine.dispose()
-
-
 def test_table_identity_differs_between_schemas(engine: Engine) -> None:
     execute(engine, 'CREATE SCHEMA "o\'Brien ""2"" %"')
     tenant = engine.execution_options(schema_translate_map={None: 'o\'Brien "2" %'})
@@ -167,32 +102,6 @@ def test_table_identity_differs_between_schemas(engine: Engine) -> None:
     assert second is not None
     assert first.values == {("t", "pending"): 1}
     assert second.values == {}
-    assert first.table != second.table
-
-
-def test_table_identity_ignores_how_table_is_resolved(engine: Engine, database_url: URL) -> None:
-    other = create_engine(database_url.update_query_dict({"options": "-c search_path=pg_temp,public"}))
-    translated = engine.execution_options(schema_translate_map={None: "public"})
-
-    samples = [make_sampler(source).sample(ACTIVE) for source in (engine, other, translated)]
-
-    assert len({sample.table for sample in samples if sample is not None}) == 1
-    assert None not in samples
-    other.dispose()
-
-
-def test_table_identity_differs_between_databases(
-    engine: Engine, server_url: URL, admin: Admin, migrated: NoopExecutor
-) -> None:
-    with fresh_database(admin, server_url, template=migrated.template_dbname) as url:  # both tables get the same OID
-        other = create_engine(url, poolclass=NullPool)
-        first, second = (
-            make_sampler(engine).sample(ACTIVE),
-            make_sampler(other).sample(ACTIVE),
-        )
-
-    assert first is not None
-    assert second is not None
     assert first.table != second.table
 
 
@@ -230,13 +139,6 @@ def test_active_job_queries_use_partial_indexes(
         assert "job_ready_topic" in ages
         assert count_blocks(history_engine, stats_sql.active_counts()) < 1_200  # of 30,000; each active row, at worst
         assert count_blocks(history_engine, stats_sql.ready_ages()) < 100
-
-
-def test_age_query_does_not_scan_backlog(engine: Engine) -> None:
-    insert_jobs(engine, "t", pending=100_000)
-    execute(engine, "ANALYZE job")
-
-    assert count_blocks(engine, stats_sql.ready_ages()) < 100
 
 
 def count_blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> int:

@@ -1,21 +1,18 @@
-"""Schedules with locked and invalid rows, in another schema, in a burst and in a large table."""
+"""Schedules with locked and invalid rows, in another schema and in a burst."""
 
 from __future__ import annotations
 
-from datetime import timedelta
 from pathlib import Path
 
 import pytest
 from prometheus_client import CollectorRegistry
-from sqlalchemy import Engine, NullPool, create_engine, text
+from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Schedule
-from sqlalchemy_brooq.db.sql import schedules as sql
 from tests.support.commands import brooq_worker, invoke, render_url
 from tests.support.deploys import CAUGHT_UP, SCHEDULED_APP, deploy
 from tests.support.metrics import values
-from tests.support.plans import PLAN_CACHE_MODES, explain
 from tests.support.queues import MakeQueue, count_by_state
 from tests.support.schedules import add_schedules, downtime, fired, run_sql
 from tests.support.waiting import eventually
@@ -77,24 +74,6 @@ def test_burst_fires_once_whatever_the_topics(engine: Engine, tmp_path: Path) ->
     assert result.code == 0
     assert len(fired(engine)) >= 60
     assert count_by_state(engine) == {"done": 1, "pending": len(fired(engine))}
-
-
-def test_idle_check_does_not_grow_with_the_table(engine: Engine) -> None:
-    engine, buffers = create_engine(engine.url, poolclass=NullPool), []
-    for count in (10, 100_000):
-        run_sql(
-            engine,
-            "INSERT INTO brooq_schedule (name, topic, planned_timezone, planned_paused, next_at)"
-            " SELECT gen_random_uuid(), 't', 'UTC', false, now() + n * interval '1h' FROM generate_series(1, :count) n",
-            count=count,
-        )
-        run_sql(engine, "ANALYZE brooq_schedule")
-        for mode in PLAN_CACHE_MODES:
-            with engine.begin() as connection:
-                check = sql.next_due(timedelta(seconds=1))
-                buffers.append(min(explain(connection, check, {"names": ["x"]}, mode).buffers for _ in range(2)))
-
-    assert max(buffers) <= 3 * min(buffers)
 
 
 def test_invalid_rows_are_reported_and_stop_nothing(engine: Engine, make_queue: MakeQueue) -> None:

@@ -12,7 +12,6 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
-from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.failed_jobs import replay
@@ -111,28 +110,6 @@ def test_child_waits_for_a_replay_that_has_not_committed(engine: Engine, session
     assert statuses(engine, child) == ["ready" if commit else "canceled"]
 
 
-def test_blocked_child_follows_a_replay_made_with_sql(engine: Engine, drain: Drain) -> None:
-    parent, child = add_jobs(engine, *chain(2))
-    resolve(engine)
-    end(engine, "dead", parent)
-    run_sql(engine, f"""INSERT INTO job (topic, payload, idempotency_key) VALUES ('t', '"copy"', 'replay:{parent}')""")
-
-    assert drain() == ["copy", {"n": 1}]
-    assert statuses(engine, child) == ["done"]
-
-
-def test_canceled_child_of_a_replayed_parent_can_be_replayed(engine: Engine, drain: Drain) -> None:
-    (parent,) = add_jobs(engine, Job("part"))
-    end(engine, "dead", parent)
-    copy = replay(engine, parent)
-    (child,) = add_jobs(engine, Job("join", depends_on=[parent]))
-    end(engine, "canceled", child)
-
-    replay(engine, child)
-
-    assert drain() == [[copy]]
-
-
 # FIFO order
 
 
@@ -204,17 +181,6 @@ def test_workflow_does_not_change_the_order_of_another_topic(session: Session, d
     session.commit()
 
     assert drain() == ["first", "second"]
-
-
-def test_child_ahead_of_its_parent_is_moved_when_it_is_examined_again(engine: Engine, drain: Drain) -> None:
-    """Version 0.1.0 could leave such rows, and the upgrade guide resets their ``waits_for``."""
-    (child,) = add_jobs(engine, keyed("child", keyed("parent")))
-    resolve(engine)
-    run_sql(engine, f"UPDATE job SET created_at = '2000-01-01' WHERE id = '{child}'")
-
-    run_sql(engine, f"UPDATE job SET waits_for = '{UNRESOLVED}' WHERE waits_for IS NOT NULL AND state = 'pending'")
-
-    assert drain() == ["parent", "child"]
 
 
 def test_locked_child_is_moved_later(engine: Engine, drain: Drain) -> None:

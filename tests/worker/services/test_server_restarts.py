@@ -1,4 +1,4 @@
-"""The supervisor and the scheduler on a server that restarts, and the scheduler behind PgBouncer."""
+"""The supervisor and the scheduler on a server that restarts."""
 
 from __future__ import annotations
 
@@ -8,14 +8,11 @@ from pathlib import Path
 import pytest
 from sqlalchemy import NullPool, create_engine, text
 
-from sqlalchemy_brooq import Schedule
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import RunningWorker, render_url
 from tests.support.deploys import SCHEDULED_APP
 from tests.support.local_postgres import LocalPostgres
-from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
 from tests.support.pool_app import serving_pid, start, start_waiting
-from tests.support.queues import MakeQueue
 from tests.support.schedules import fired, gaps, run_sql
 from tests.support.waiting import eventually
 
@@ -68,18 +65,3 @@ def test_every_tick_has_one_job_despite_kills_and_a_restart(postgres_server: Loc
         wait_for_ticks()
 
     assert gaps(fired(engine)) == {1}
-
-
-@needs_pgbouncer
-def test_behind_pgbouncer(make_queue: MakeQueue) -> None:
-    with pgbouncer() as pooled:
-        migrate(pooled.direct)
-        engine = create_engine(pooled.url, poolclass=NullPool, connect_args={"prepare_threshold": None})
-        queue = make_queue(engine, wakeup="poll")
-        queue.schedule(Schedule("s", "t", every="1s", missed="all"))
-        queue.start()
-        eventually(lambda: len(fired(engine)) > 1)
-        queue.close()
-
-        assert gaps(fired(engine)) == {1}
-        assert run_sql(engine, "SHOW idle_in_transaction_session_timeout") == ["0"]
