@@ -31,6 +31,12 @@ DEPRECATIONS_ARE_ERRORS: Final = (
     "error::DeprecationWarning,error::PendingDeprecationWarning,ignore:'cgi' is deprecated,"
     "ignore:pkg_resources is deprecated,ignore:Deprecated call to `pkg_resources"
 )
+EXCLUDED_TIERS: Final = {
+    "not extended and not slow": ("extended", "slow"),
+    "extended and not slow": ("slow",),
+    "not slow": ("slow",),
+}
+"""The tiers that each ``-m`` option in tox.ini leaves out."""
 TIER_OF_FILE: Final = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(extended|slow)\b", re.MULTILINE)
 
 if TYPE_CHECKING:  # the module differs between versions of pytest-postgresql
@@ -62,7 +68,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
     The browser tests are also left out if the dependency group ``slow`` is not installed.
     """
-    excluded = re.findall(r"\bnot (extended|slow)\b", config.getoption("markexpr"))
+    excluded = EXCLUDED_TIERS.get(config.getoption("markexpr"), ())
     if collection_path == ROOT / "tests/web/browser" and ("slow" in excluded or not find_spec("playwright")):
         return True
     if collection_path.match("test_*.py"):

@@ -6,10 +6,12 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from types import ModuleType
+from typing import Any
 
 import pytest
 from flask import current_app, g
 from sqlalchemy import Engine, event
+from sqlalchemy.orm import scoped_session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
@@ -18,7 +20,7 @@ from tests.support.commands import environment, render_url
 from tests.support.flask_apps import create_app, db
 from tests.support.queues import add_jobs, count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
-from tests.support.waiting import WAIT_TIMEOUT
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
 
@@ -110,3 +112,28 @@ def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) ->
     assert "mail has no handler" in runner.invoke(args="brooq check").output
     assert "flask brooq run" in runner.invoke(args="brooq run --help").output
     assert runner.invoke(args="brooq show nonsense").exit_code == 2
+
+
+@pytest.mark.parametrize("example", ["flask_app"], indirect=True)
+def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queue: brooq.Queue, engine: Engine) -> None:
+    seen: list[Any] = []
+
+    def forgetful(claim: brooq.Claim) -> None:
+        seen.append(example.db.session())
+        example.db.session.add(example.Order(customer="never committed"))
+        example.db.session.flush()
+        claim.chain(Job("chained"))  # written by the queue's session
+
+    flask_queue.register("forgetful", forgetful)
+    flask_queue.register("chained", lambda claim: None)
+    with example.app.app_context():
+        brooq.enqueue_many(example.db.session, [Job("forgetful"), Job("forgetful")])
+        assert isinstance(example.db.session, scoped_session)
+        seen.append(example.db.session())
+        example.db.session.commit()
+
+    with flask_queue:
+        eventually(lambda: count_by_state(engine) == {"done": 4})
+
+    assert len({id(session) for session in seen}) == 3
+    assert count_rows(engine, "orders") == 0

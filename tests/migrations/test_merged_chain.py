@@ -180,3 +180,17 @@ def test_offline_sql_respects_schema_option(tmp_path: Path, empty_engine: Engine
     assert tables(empty_engine, "queue") == LIBRARY_TABLES
     with empty_engine.connect() as connection:
         assert drift(connection, "queue") == []
+
+
+def test_external_transaction_is_respected(tmp_path: Path, empty_engine: Engine) -> None:
+    with empty_engine.connect() as connection, connection.begin() as transaction:
+        Chain(tmp_path / "undone", connection, *REVISIONS).upgrade()
+        check_schema(connection)
+        transaction.rollback()
+    assert tables(empty_engine) == set()
+
+    with empty_engine.begin() as connection:
+        chain = Chain(tmp_path / "done", connection, *REVISIONS)
+        chain.upgrade()
+        chain.downgrade("merge")
+    assert tables(empty_engine) == {"alembic_version", "customer", *LIBRARY_TABLES}

@@ -21,7 +21,7 @@ from tests.support.entry_points import (
     invalid_job,
     via_enqueue_many,
 )
-from tests.support.recording import committed_jobs
+from tests.support.recording import capture_commits, committed_jobs
 from tests.support.waiting import job_row
 
 
@@ -154,7 +154,7 @@ def test_key_deduplicates_in_any_state(engine: Engine, session: Session, state: 
     ("session_like", "entry_point", "key"),
     [
         ("session", brooq.enqueue, None),
-        pytest.param("connection", brooq.enqueue, "K", marks=pytest.mark.extended),
+        ("connection", brooq.enqueue, "K"),
         pytest.param("savepoint", via_enqueue_many, "K", marks=pytest.mark.extended),
         pytest.param("autocommit", via_enqueue_many, None, marks=pytest.mark.extended),
     ],
@@ -259,3 +259,17 @@ def test_created_at_follows_enqueue_order_of_keyed_jobs(session: Session) -> Non
 
     order = session.scalars(text("SELECT payload FROM job WHERE topic = 't' ORDER BY created_at, id"))
     assert list(order) == [1, 2, 3, 4, 5, 6]
+
+
+def test_savepoint_rollback_discards_copied_jobs(engine: Engine, session: Session) -> None:
+    savepoint = session.begin_nested()
+    brooq.enqueue_many(session, [Job("gone") for _ in range(200)])
+    savepoint.rollback()
+    with session.begin_nested():
+        brooq.enqueue_many(session, [Job("kept") for _ in range(200)])
+
+    with capture_commits() as commits:
+        session.commit()
+
+    assert {row.topic for row in committed_jobs(engine)} == {"kept"}
+    assert [dict(changes.counts) for changes in commits] == [{("kept", True): 200}]

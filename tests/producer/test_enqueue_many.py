@@ -15,12 +15,12 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, PayloadError
+from sqlalchemy_brooq import InvalidJob, Job, PayloadError
 from sqlalchemy_brooq.producer import api
 from tests.support.databases import IN_CURRENT_DATABASE, has_lock_waiter
 from tests.support.entry_points import invalid_job, via_enqueue_many
 from tests.support.producer_app import Base, Order
-from tests.support.recording import committed_jobs
+from tests.support.recording import capture_commits, committed_jobs
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.extended
@@ -196,3 +196,38 @@ def test_disconnect_raises_operational_error(database_url: URL, engine: Engine, 
     with custom_engine.connect() as connection:
         assert connection.scalar(text("SELECT 1")) == 1
     custom_engine.dispose()
+
+
+def test_undo_keeps_rows_flushed_by_iterator(engine: Engine, session: Session, small_batches: None) -> None:
+    Base.metadata.create_all(engine)
+    order = Order()
+
+    def jobs() -> Iterator[Job]:
+        yield from (Job("t") for _ in range(450))
+        session.add(order)
+        session.flush()
+        yield invalid_job()
+
+    with pytest.raises(PayloadError):
+        brooq.enqueue_many(session, jobs())
+    session.commit()
+
+    session.refresh(order)
+    assert committed_jobs(engine) == []
+
+
+@pytest.mark.parametrize("make_item", [lambda: "no job", lambda: 1 / 0])
+def test_iterator_error_undoes_earlier_batches(
+    engine: Engine, session: Session, small_batches: None, make_item: Callable[[], Any]
+) -> None:
+    def jobs() -> Iterator[Any]:
+        for _ in range(450):
+            yield Job("t")
+        yield make_item()
+
+    with capture_commits() as commits, pytest.raises((InvalidJob, TypeError, ZeroDivisionError)):
+        brooq.enqueue_many(session, jobs())
+    session.commit()
+
+    assert committed_jobs(engine) == []
+    assert commits == []

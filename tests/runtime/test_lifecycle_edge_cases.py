@@ -212,3 +212,18 @@ def test_second_start_raises(engine: Engine, make_queue: MakeQueue) -> None:
     health = queue.health()
     assert health is not None
     assert health.healthy
+
+
+def test_handler_blocking_event_loop_keeps_lease(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, lease=SHORT_LEASE)
+
+    @queue.handler("t")
+    async def handle(claim: brooq.Claim) -> None:
+        outlive_lease(claim, time.sleep)  # blocks the event loop
+
+    queue.start()
+    eventually(all_settled(engine))
+
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)

@@ -18,8 +18,6 @@ from sqlalchemy_brooq.testing import advance, assert_enqueued, crash_everywhere,
 from tests.support.queues import MakeQueue
 from tests.support.testing_app import outcomes
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
@@ -93,7 +91,9 @@ def test_job_defaults_of_the_hook_do_not_apply(queue: brooq.Queue, session: Sess
     assert {(job.priority, job.expires_at, job.on_failure) for job in enqueued(session, hook)} == {(1, None, None)}
 
 
-@pytest.mark.parametrize("kind", ["transactional", "async", "other queue"])
+@pytest.mark.parametrize(
+    "kind", ["transactional", *(pytest.param(kind, marks=pytest.mark.extended) for kind in ("async", "other queue"))]
+)
 def test_kinds_of_hooks(queue: brooq.Queue, session: Session, engine: Engine, make_queue: MakeQueue, kind: str) -> None:
     def transactional(session: Session, n: int) -> Any:
         session.execute(text("SELECT 1"))

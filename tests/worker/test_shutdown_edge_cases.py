@@ -222,3 +222,21 @@ def test_stop_from_handler_raises(engine: Engine, make_queue: MakeQueue) -> None
 
     eventually(all_settled(engine))
     assert job_row(engine, job_id)["last_error"].startswith("LifecycleError: stop() in a handler")
+
+
+def test_interrupted_handler_that_returns_succeeds(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+    started = threading.Event()
+    queue = make_queue(engine, shutdown_grace="50ms")
+
+    @queue.handler("t")
+    def handle(claim: brooq.Claim) -> None:
+        started.set()
+        while not claim.interrupted:
+            threading.Event().wait(0.01)
+
+    queue.start()
+    started.wait(WAIT_TIMEOUT)
+    queue.stop()
+
+    assert job_row(engine, job_id)["state"] == "done"

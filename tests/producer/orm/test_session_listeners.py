@@ -190,7 +190,7 @@ def test_invalid_job_added_by_listener_blocks_commit(shop: Engine, session: Sess
     [
         (Session.add, lambda: Job("t"), False, False),
         (Session.add, keyed_job, True, True),
-        pytest.param(Session.add, keyed_job, False, False, marks=pytest.mark.extended),
+        (Session.add, keyed_job, False, False),
         pytest.param(Session.add, lambda: Job("t"), True, True, marks=pytest.mark.extended),
         pytest.param(brooq.enqueue, lambda: Job("t"), False, True, marks=pytest.mark.extended),
         pytest.param(brooq.enqueue, keyed_job, True, False, marks=pytest.mark.extended),

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import threading
 from functools import partial
 from typing import Any
+from uuid import UUID
 
 import pytest
-from sqlalchemy import Column, Engine, Integer, MetaData, Table, Text, event, func, select, text
+from sqlalchemy import Column, Connection, Engine, Integer, MetaData, Table, Text, event, func, select, text, update
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Claim, Job
+from sqlalchemy_brooq import Claim, Job, testing
 from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, run_job
 from tests.support.backfills import ONCE, ROWS, Item, counters, increment, outcomes
 from tests.support.commands import invoke
@@ -277,3 +280,63 @@ def test_replay_continues_unless_done(session: Session, queue: brooq.Queue) -> N
     assert not brooq.replay(session, job.id).created
     brooq.replay(session, last)
     assert (outcomes(session, queue), counters(session)) == (["requeued", "requeued", "done"], [2] * ROWS)
+
+
+@pytest.mark.parametrize(
+    ("make_harness", "is_committed"), [("sync", False), ("sync", True), ("async", True)], indirect=["make_harness"]
+)
+def test_commit_without_a_response(make_harness: MakeHarness, *, is_committed: bool) -> None:
+    harness = make_harness(workers=1)
+
+    def lose_response(connection: Connection) -> None:
+        if is_committed:
+            connection.connection.dbapi_connection.commit()  # type: ignore[union-attr]
+        raise OperationalError("COMMIT", {}, ConnectionError("no response"))
+
+    def handle(claim: Claim, session: Session) -> None:
+        if 4 in increment(claim, session) and claim.attempt == 1:
+            event.listen(session.connection(), "commit", lose_response)
+
+    harness.transactional("t", handle)
+    (job_id,) = harness.add(Job("t"))
+    harness.start()
+
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (row["state"], row["progress"]["done"], counters(harness.engine)) == ("done", ROWS, ONCE)
+    assert (row["last_error"] is None) is is_committed
+
+
+@only_sync
+def test_replay_while_the_canceled_batch_still_runs(make_harness: MakeHarness) -> None:
+    harness = make_harness()
+    running, release = threading.Event(), threading.Event()
+
+    def handle(claim: Claim, session: Session) -> None:
+        ids = [row.id for row in claim.next_batch(session, select(Item.id), size=3)]
+        if 4 in ids and not running.is_set():
+            running.set()
+            harness.wait(release)
+        session.execute(update(Item).where(Item.id.in_(ids)).values(n=Item.n + 1))
+
+    harness.transactional("t", handle)
+    (job_id,) = harness.add(Job("t"))
+    harness.start()
+    eventually(running.is_set)
+    with harness.engine.begin() as connection:
+        brooq.cancel(connection, job_id)
+        replay: UUID = brooq.replay(connection, job_id).id
+    harness.wait_for_state(replay, "done")
+    release.set()
+    harness.stop()
+
+    assert counters(harness.engine) == ONCE
+
+
+def test_shutdown_keeps_the_cursor(session: Session, queue: brooq.Queue) -> None:
+    queue.register("t", lambda claim, session: (increment(claim, session), claim.check()), transactional=True)
+    run_job(session, queue, job := Job("t"))
+
+    with testing.interrupt(brooq.Shutdown):
+        assert outcomes(session, queue) == ["requeued", "requeued", "done"]  # the shutdown, and two batches
+
+    assert (counters(session), job.attempts) == (ONCE, 1)

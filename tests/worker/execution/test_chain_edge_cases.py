@@ -8,6 +8,7 @@ import threading
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
+from uuid import UUID
 
 import pytest
 from sqlalchemy import URL, create_engine, event, text
@@ -230,3 +231,41 @@ def test_invalid_chained_job_fails_attempt_and_rolls_back(
 
     assert (row["state"], harness.jobs("next")) == ("dead", [])
     assert row["last_error"].startswith("PayloadError")
+
+
+@only_sync
+def test_blocked_chain_does_not_hold_up_other_jobs(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=8)
+    with harness.engine.connect() as other:
+        brooq.enqueue(other, blocked := brooq.Job("blocked"))
+        first, *others = start_parents(harness, blocked, brooq.Job("next"), None)
+        for job_id in [*others, *harness.add(brooq.Job("t", 2))]:
+            harness.wait_for_state(job_id, "done")
+        assert job_row(harness.engine, first)["state"] == "processing"
+
+    assert (harness.outcomes("t"), len(harness.jobs("blocked"))) == ({"done": 4}, 1)
+
+
+@only_sync
+def test_rejected_chain_fails_only_its_own_attempt(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=8)
+    with harness.engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD CONSTRAINT not_bad CHECK (topic <> 'bad')"))
+
+    ids = start_parents(harness, brooq.Job("bad"), brooq.Job("next"), None)
+
+    assert "not_bad" in harness.wait_for_state(ids[0], "dead")["last_error"]
+    assert (harness.outcomes("t"), len(harness.jobs("next"))) == ({"dead": 1, "done": 2}, 1)
+
+
+def start_parents(harness: QueueHarness, *chained: brooq.Job | None) -> list[UUID]:
+    """Start a parent for each of *chained*, and return their ids."""
+
+    def handle(claim: brooq.Claim) -> None:
+        if job := chained[claim.payload]:
+            claim.chain(job)
+
+    harness.ordinary("t", handle, max_attempts=1, as_handler=True)
+    ids = harness.add(*(brooq.Job("t", n) for n in range(len(chained))))
+    harness.start()
+    return ids

@@ -240,3 +240,11 @@ def test_worker_claims_nothing_if_listener_cannot_start(
 
     assert ran == []
     assert count_by_state(engine) == {"pending": 4}
+
+
+def test_sync_handler_returning_coroutine_fails(engine: Engine, make_queue: MakeQueue) -> None:
+    async def forgotten() -> None: ...
+
+    row = run_to_end(engine, make_queue, "sync", lambda claim: forgotten())
+
+    assert (row["state"], row["last_error"].partition(":")[0]) == ("dead", "TypeError")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -106,3 +107,21 @@ def test_interrupted_statement_is_rolled_back(make_harness: MakeHarness) -> None
     assert harness.outcomes("t") == {"failed": 1}
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(SLEEPING_BACKENDS) == 0)
+
+
+@only_sync
+def test_interrupt_raise_is_rolled_back(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1, backoff_base="1h", backoff_max="1h")
+
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        write_effect(session, 1)
+        while not claim.interrupted:
+            time.sleep(0.001)
+        time.sleep(0.001)
+
+    harness.transactional("t", handle, attempt_timeout="100ms", interrupt="raise")
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+
+    assert harness.wait_for_state(job_id, "failed", "done")["last_error"].startswith("AttemptTimeout")
+    assert (harness.notes(), harness.outcomes("t")) == ([], {"failed": 1})
