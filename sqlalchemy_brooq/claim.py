@@ -21,7 +21,7 @@ from sqlalchemy import Select
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.errors import Interruption, LifecycleError, Suspended, mark_misuse
+from sqlalchemy_brooq.errors import Interruption, LifecycleError, mark_misuse
 from sqlalchemy_brooq.models import Job, read_headers, read_predecessors
 from sqlalchemy_brooq.states import Lease, Parent, Progress
 from sqlalchemy_brooq.util.durations import DurationLike, parse_timeout
@@ -276,13 +276,11 @@ class Claim:
         """Call ``function(*args, **kwargs)`` and store its result. Later attempts get that result without a call.
 
         A step runs at least once: if the worker dies before the result is stored, it runs again. A new result is
-        progress, which renews the job's attempts. Calls to `chain` and `on_success` belong to one attempt, so make them
-        outside of steps.
+        progress, which renews the job's attempts and restarts its time limits. Calls to `chain` and `on_success` belong
+        to one attempt, so make them outside of steps.
 
-        If *function* raises an ``Exception`` and the handler goes on to another step, sleep or wait, the error is
-        stored too. Later attempts raise it again, with its class, its message and those attributes that are JSON
-        scalars. It is forgotten if an attempt ends with it, or with a `RetryLater`, `Snooze` or `PreserveAttempt` that
-        was raised while handling it.
+        If *function* raises an ``Exception`` that the task's options would retry, the attempt ends with that exception,
+        and the handler does not see it. Otherwise the failure is final, and is stored like a result.
 
         Args:
             name: Identifies the step within the job: 1 to 255 characters.
@@ -295,9 +293,12 @@ class Claim:
             annotation or the result does not fit it, this is its JSON form. The worker warns if that changes the value.
 
         Raises:
-            Interruption: The handler was interrupted before the step began, or the lease was lost during it.
-            LifecycleError: *name* was already used in this attempt, or the handler is transactional or async.
-            PayloadError: The result cannot be stored as JSON. The job is then ``dead``, so the step is not repeated.
+            StepFailed: The function has failed for good, in this attempt or in an earlier one.
+            Suspended: The step will be retried, or another step has ended the attempt. Let this exception propagate.
+            Interruption: The handler was interrupted, or the worker is stopping and starts no further step.
+            LifecycleError: *name* was already used in this attempt, or the handler is transactional or async. The job
+                is then ``dead``, even if you catch this.
+            PayloadError: The result cannot be stored as JSON. The job is then ``dead``, even if you catch this.
         """
         return cast("_R", self._steps().step(name, partial(function, *args, **kwargs)))
 
@@ -318,7 +319,8 @@ class Claim:
 
         Args:
             name: Identifies the sleep among the steps of the job.
-            duration: A ``timedelta``, or a string such as ``"1d"``. Only the value of the first call counts.
+            duration: A ``timedelta``, or a string such as ``"1d"``. Only the value of the first call counts. A
+                negative duration counts as zero.
 
         Raises:
             Suspended: The sleep has not finished. Let this exception propagate.
@@ -341,6 +343,7 @@ class Claim:
         Args:
             name: Identifies the message within the job: 1 to 255 characters. A step may have the same name.
             timeout: A ``timedelta``, or a string such as ``"3d"``. It counts from the first call, whose value is used.
+                A negative duration counts as zero.
 
         Raises:
             Suspended: The message has not arrived yet. Let this exception propagate.
@@ -370,14 +373,11 @@ class Claim:
 
 
 class Steps(Protocol):
-    """The worker's implementation of the `Claim` methods with these names."""
+    """The worker's implementation of steps, sleeps, waits and `Claim.parents`."""
 
-    suspended: Suspended | None
-    """The exception of the sleep or wait that has ended the attempt."""
-
-    def forget_unhandled(self, error: BaseException) -> None: ...  # noqa: D102
-    async def aend_with(self, error: BaseException) -> None: ...  # noqa: D102
-    def unhandled_timeouts(self, error: BaseException) -> list[TimeoutError]: ...  # noqa: D102
+    def finish(self, error: BaseException | None) -> BaseException | None: ...  # noqa: D102
+    async def afinish(self, error: BaseException | None) -> BaseException | None: ...  # noqa: D102
+    def take_ending(self) -> BaseException | None: ...  # noqa: D102
     def parents(self) -> list[Parent]: ...  # noqa: D102
     async def aparents(self) -> list[Parent]: ...  # noqa: D102
     def step(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102
@@ -419,8 +419,10 @@ class ClaimState:
     open_steps: Callable[[Claim], Steps] | None = None
     steps: Steps | None = None
     """Created by the first step or sleep."""
+    step_listeners: tuple[Callable[[str, BaseException], None], ...] = ()
+    """Are called with the name and the exception of a failed step, if the attempt does not end with that exception."""
     has_progressed: bool = False
-    """Whether this attempt has stored a result or a message, which has renewed the attempts in the job's row."""
+    """Whether this attempt has stored a step or a message, which has renewed the attempts in the job's row."""
     batch: Batch | None = None
     """Set while a transactional handler runs."""
     batch_error: BaseException | None = None

@@ -125,6 +125,26 @@ class ResultUnavailable(BrooqError):
         self.job_id = job_id
 
 
+class StepFailed(BrooqError):
+    """A step has failed for good. `Claim.step` raises the same error in every later attempt, without a call.
+
+    It keeps nothing of the function's exception but its text. If it ends the task, the job is ``dead`` at once.
+
+    Args:
+        step: The name of the step.
+        error: The text of its error.
+    """
+
+    step: str
+    """The name of the step."""
+    error: str
+    """The function's exception in the form of ``last_error``, such as ``"CardDeclined: expired"``."""
+
+    def __init__(self, step: str, error: str) -> None:
+        super().__init__(f"step {step!r} failed: {error}")
+        self.step, self.error = step, error
+
+
 class SchemaMismatch(BrooqError, RuntimeError):
     """The ``job`` table is missing, or not at the revision that this version needs."""
 
@@ -232,11 +252,11 @@ class LeaseLost(Interruption):
 
 
 class Shutdown(Interruption):
-    """The worker is stopping, and its grace period has expired or is too short for the job's next step."""
+    """The worker is stopping, and its grace period has expired or the job is about to start another step."""
 
 
 class Suspended(BaseException):
-    """Raised by `Claim.sleep` and `Claim.receive` to end the attempt.
+    """Raised by `Claim.sleep`, `Claim.receive`, and a `Claim.step` that will be retried, to end the attempt.
 
     Like an `Interruption`, it passes through ``except Exception``.
     """
@@ -253,22 +273,28 @@ class _MessageTimeoutText(str):
     __slots__ = ()
 
 
-def describe_timeout(name: str) -> str:
-    """Return the text of a `message_timeout`. A replay searches ``last_error`` for it, so it must not change."""
-    return f"the message '{name}' did not arrive in time"
-
-
 def message_timeout(name: str) -> TimeoutError:
     """Return the error that `Claim.receive` raises if the message *name* has not arrived in time."""
-    return TimeoutError(_MessageTimeoutText(describe_timeout(name)))
+    return TimeoutError(_MessageTimeoutText(f"the message '{name}' did not arrive in time"))
 
 
-def find_message_timeout(error: BaseException) -> BaseException | None:
-    """Return a `message_timeout` that *error* is or has as a member. One that is only its cause was caught."""
+def _is_stored_failure(error: BaseException) -> bool:
+    """Return whether *error* is a `StepFailed` or a `message_timeout`, which every attempt of the job would get."""
+    if isinstance(error, TimeoutError):
+        return any(isinstance(text, _MessageTimeoutText) for text in error.args)
+    return isinstance(error, StepFailed)
+
+
+def has_stored_failure(error: BaseException) -> bool:
+    """Like `find_stored_failure`, but a cause counts too."""
+    return any(map(_is_stored_failure, related_exceptions(error)))
+
+
+def find_stored_failure(error: BaseException) -> BaseException | None:
+    """Return a stored failure that *error* is or has as a member. One that is only its cause was caught."""
     if isinstance(error, BaseExceptionGroup):
-        return next(filter(None, map(find_message_timeout, error.exceptions)), None)
-    is_marked = isinstance(error, TimeoutError) and any(isinstance(text, _MessageTimeoutText) for text in error.args)
-    return error if is_marked else None
+        return next(filter(None, map(find_stored_failure, error.exceptions)), None)
+    return error if _is_stored_failure(error) else None
 
 
 def delay_of(error: BaseException) -> timedelta | None:

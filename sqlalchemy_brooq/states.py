@@ -70,6 +70,8 @@ MAX_ERRORS: Final = 10
 """How many failed attempts ``errors`` lists."""
 PAYLOAD_CLEARED: Final = "payload_cleared"
 """The key in ``meta`` that marks a job whose payload was removed because of ``keep_payload=False``."""
+ENDED_BY_STEP: Final = "ended_by_step"
+"""The key in ``meta`` that marks a job which a failed step or a timed-out wait has ended."""
 RESULT_DROPPED: Final = "result_dropped"
 """The key in ``meta`` that marks a job whose return value could not be stored."""
 HOOK_FOR: Final = "hook_for"

@@ -110,7 +110,7 @@ class Batches:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """A finished step, or a sleep. A step that has raised an exception which the task handled has an `error`."""
+    """A finished step, or a sleep. A step whose failure is final has an `error`."""
 
     name: str
     created_at: datetime

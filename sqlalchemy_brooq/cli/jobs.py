@@ -348,7 +348,7 @@ def _step_lines(job: JobDetails) -> Iterator[str]:
     for step in job.steps:
         detail = step.result.text if step.result else ""
         if step.error is not None:
-            detail = f"(handled error) {step.error}"
+            detail = f"(failed) {step.error}"
         elif step.sleep is not None:
             detail = f"(sleep of {output.format_value(step.sleep)})"
         yield f"{output.format_value(step.created_at)}  {step.name}  {detail}"

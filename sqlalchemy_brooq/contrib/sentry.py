@@ -13,6 +13,7 @@ from sentry_sdk.scope import add_global_event_processor, global_event_processors
 from sentry_sdk.utils import event_from_exception, iter_event_stacktraces
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.claim import claim_state
 
 __all__ = ["install"]
 
@@ -34,7 +35,7 @@ def install(queue: brooq.Queue) -> None:
 
     Each attempt gets its own isolation scope, with the tags ``topic``, ``job_id`` and ``attempt``. Its events contain
     no local variables, SQL breadcrumbs or values quoted by database errors. `Snooze`, `CancelJob`, a sleep, a shutdown
-    and a lost lease are not failures.
+    and a lost lease are not failures. For a step that fails, the event has the exception of the step's function.
     """
     queue.middleware(_report_failures, outermost=True)
     if _process_log_event not in global_event_processors:
@@ -43,6 +44,14 @@ def install(queue: brooq.Queue) -> None:
 
 def _report_failures(claim: brooq.Claim) -> Iterator[None]:
     job_id = str(claim.id)
+    reported_steps: set[str] = set()
+
+    def report_step(name: str, error: BaseException) -> None:
+        _duplicate_records.append(("HandlerRaised", job_id, claim.attempt))
+        reported_steps.add(name)
+        _capture(error, reported_steps)
+
+    claim_state(claim).step_listeners += (report_step,)
     # Another thread may log this before the handler has unwound.
     _duplicate_records.append(("JobDead", job_id, claim.attempt))
     with sentry_sdk.isolation_scope() as scope:
@@ -56,21 +65,23 @@ def _report_failures(claim: brooq.Claim) -> Iterator[None]:
         except BaseException as error:
             _duplicate_records.extend((event, job_id, claim.attempt) for event in ("HandlerRaised", "JobDead"))
             if isinstance(error, CancelledError) and claim.cause:
-                _capture(claim.cause.with_traceback(error.__traceback__))
+                _capture(claim.cause.with_traceback(error.__traceback__), reported_steps)
             else:
-                _capture(error)
+                _capture(error, reported_steps)
             raise
 
 
-def _capture(error: BaseException) -> None:
-    if _is_failure(error):
+def _capture(error: BaseException, reported_steps: set[str]) -> None:
+    if _is_new_failure(error, reported_steps):
         event, hint = event_from_exception(error, mechanism={"type": "brooq", "handled": False})
         sentry_sdk.capture_event(event, hint)
 
 
-def _is_failure(error: BaseException) -> bool:
+def _is_new_failure(error: BaseException, reported_steps: set[str]) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return any(map(_is_failure, error.exceptions))
+        return any(_is_new_failure(member, reported_steps) for member in error.exceptions)
+    if isinstance(error, brooq.StepFailed):
+        return error.step not in reported_steps
     if isinstance(error, brooq.Suspended | brooq.Shutdown | brooq.LeaseLost):
         return False
     return not any(isinstance(each, brooq.Snooze | brooq.CancelJob) for each in (error, error.__cause__))

@@ -29,6 +29,8 @@ class Outcome:
     clear_payload: bool = False
     result_dropped: bool = False
     """Whether the handler returned a value that could not be stored."""
+    ended_by_step: bool = False
+    """Whether a `StepFailed` or the timeout of a wait has ended the job, so that its replay repeats such failures."""
     receiving: tuple[str, ...] = ()
     """The names of the messages that end the `delay` early."""
     hold: Literal["key", "topic"] | None = None

@@ -53,6 +53,8 @@ class StepCodec:
     def __init__(self, annotation: Any, encode: Callable[[Any], str], decode: Loader) -> None:
         self._encode = encode
         self._decode = decode
+        if isinstance(annotation, Exception):  # as a key of the cache, its traceback would keep the task's data alive
+            annotation = Any
         try:
             self._codec = _find_step_codec(annotation)
         except TypeError:  # it is not hashable
@@ -94,7 +96,7 @@ class StepCodec:
 
 @lru_cache(maxsize=1024)
 def _find_step_codec(annotation: Any) -> Codec | None:
-    if isinstance(annotation, Exception | TypeVar) or annotation in (Any, object):
+    if isinstance(annotation, TypeVar) or annotation in (Any, object):
         return None
     try:
         return make_argument_codec("result", annotation)

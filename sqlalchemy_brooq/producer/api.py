@@ -218,9 +218,10 @@ def replay(
 ) -> Enqueued:
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
-    The copy of a dead or canceled job continues it: it keeps the results and handled errors of steps, the sleeps, the
-    messages and the cursor of `Claim.next_batch`. A wait starts again if it was still open, or if its timeout made the
-    job dead. The copy of a done job starts over.
+    The copy of a dead or canceled job continues it: it keeps the results and failures of steps, the sleeps, the
+    messages and the cursor of `Claim.next_batch`. A wait that was still open starts again. If a `StepFailed` or the
+    timeout of a wait ended the task, the copy repeats the failed steps and waits that no later step has followed.
+    The copy of a done job starts over.
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
     headers, ``unique_key``, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not ``debounce_key`` or

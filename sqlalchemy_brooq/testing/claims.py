@@ -6,17 +6,20 @@ import inspect
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NoReturn
 
-from sqlalchemy_brooq.claim import Claim, claim_state, running_claim
-from sqlalchemy_brooq.config import Config, find_unknown
-from sqlalchemy_brooq.errors import LifecycleError, Shutdown
+from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
+from sqlalchemy_brooq.config import Config, HandlerOptions, find_unknown
+from sqlalchemy_brooq.errors import LifecycleError, Shutdown, StepFailed, Suspended
 from sqlalchemy_brooq.models import Job, parse_job_id, validate_headers, validate_priority, validate_topic
 from sqlalchemy_brooq.states import PREDECESSORS, Lease, Parent
 from sqlalchemy_brooq.util import short_repr
-from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
+from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.uuid7 import new_id
+from sqlalchemy_brooq.worker.execution import retry
+from sqlalchemy_brooq.worker.execution.eventloop import run_in_thread
+from sqlalchemy_brooq.worker.execution.steprecords import parse_wait
 
 _CONFIG: Final = Config()
 
@@ -25,7 +28,10 @@ _CONFIG: Final = Config()
 def fake_claim(**attributes: Any) -> Iterator[Claim]:
     """Yield a `Claim`, which `current_claim` returns inside the block. This needs no database, queue or job.
 
-    ``progress``, ``check`` and ``wait`` work as usual. ``step`` only calls its function, and ``sleep`` returns at once.
+    ``progress``, ``check`` and ``wait`` work as usual. ``step`` stores nothing, and ``sleep`` returns at once.
+    A step whose failure would be final raises `StepFailed`, as with ``is_last_attempt=True``. A step that would be
+    retried ends the ``with`` block, which raises the function's exception.
+
     Methods that need a job, such as ``chain`` and ``on_success``, raise `LifecycleError`: use `run_job` for those.
 
     Args:
@@ -38,11 +44,18 @@ def fake_claim(**attributes: Any) -> Iterator[Claim]:
         ValueError: A value is invalid, or contradicts another one.
     """
     claim = _create_claim(attributes)
+    steps = _FakeSteps(claim, attributes.get("parents", ()))
+    claim_state(claim).open_steps = lambda _: steps
     token = running_claim.set(claim)
     try:
         yield claim
+    except BaseException:
+        if steps.retried_error is None:
+            raise
     finally:
         running_claim.reset(token)
+    if (error := steps.retried_error) is not None:
+        raise error
 
 
 def _create_claim(given: dict[str, Any]) -> Claim:
@@ -75,7 +88,6 @@ def _create_claim(given: dict[str, Any]) -> Claim:
     state.meta = _encode_meta(values["headers"], values["scheduled_at"], values["original_id"])
     state.max_attempts = values["max_attempts"]
     state.cause = values["cause"]
-    state.open_steps = lambda _: _FakeSteps(values["parents"])
     for name, source in (("is_last_attempt", "attempt, requeues and max_attempts"), ("interrupted", "cause")):
         if name in given and given[name] != getattr(claim, name):
             raise ValueError(f"{name}={given[name]!r} contradicts {source}: omit one of them")
@@ -121,9 +133,9 @@ class _FakeClaim(Claim):
 class _FakeSteps:
     """Implements `Steps` without storing anything. Methods that are not defined here are rejected."""
 
-    suspended: Any = None
-
-    def __init__(self, parents: Sequence[Parent]) -> None:
+    def __init__(self, claim: Claim, parents: Sequence[Parent]) -> None:
+        self.retried_error: Exception | None = None
+        self._claim = claim
         self._parents = parents
 
     def __getattr__(self, name: str) -> Any:
@@ -137,15 +149,37 @@ class _FakeSteps:
     async def aparents(self) -> list[Parent]:
         return self.parents()
 
-    def step(self, name: str, function: Callable[[], Any]) -> Any:  # noqa: ARG002
-        return function()
+    def step(self, name: str, function: Callable[[], Any]) -> Any:
+        self._check_open()
+        try:
+            return function()
+        except Exception as error:  # noqa: BLE001 - the step's own error
+            failure = self._replace_error(name, error)
+        raise failure
 
     async def astep(self, name: str, function: Callable[[], Any]) -> Any:
-        result = self.step(name, function)
-        return await result if inspect.isawaitable(result) else result
+        self._check_open()
+        try:
+            result = function() if inspect.iscoroutinefunction(function) else await run_in_thread(function)
+            return await result if inspect.isawaitable(result) else result
+        except Exception as error:  # noqa: BLE001 - the step's own error
+            failure = self._replace_error(name, error)
+        raise failure
+
+    def _replace_error(self, name: str, error: Exception) -> BaseException:
+        """Return the exception that the task gets if the function of a step raises *error*."""
+        options = HandlerOptions(max_attempts=self._claim.max_attempts).resolve(_CONFIG)
+        if (text := retry.final_error(counted_attempts(self._claim), options, error)) is not None:
+            return StepFailed(name, text)
+        self.retried_error = error
+        return Suspended(timedelta(0))
+
+    def _check_open(self) -> None:
+        if self.retried_error is not None:
+            raise Suspended(timedelta(0))
 
     def sleep(self, name: str, duration: DurationLike) -> None:  # noqa: ARG002
-        parse_bounded_duration(duration)
+        parse_wait(duration)
 
     async def asleep(self, name: str, duration: DurationLike) -> None:
         self.sleep(name, duration)

@@ -31,7 +31,7 @@ from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
 from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord, InlineWorker
 from sqlalchemy_brooq.util import pluralize
-from sqlalchemy_brooq.worker.execution import steps
+from sqlalchemy_brooq.worker.execution import steprecords
 from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from sqlalchemy_brooq.worker.execution.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
@@ -47,15 +47,15 @@ _SKIPPED_STATEMENTS: Final = (
 _SKIPPED_PREFIXES: Final = ("SAVEPOINT ", "RELEASE SAVEPOINT ", "ROLLBACK TO SAVEPOINT ")
 _LABELS: Final = {
     **dict.fromkeys(SETTLE_STATEMENTS, "(writing the outcome)"),
-    steps.LOAD_STEPS: "(reading the steps)",
-    steps.SAVE_STEP: "(storing a step)",
-    steps.SAVE_SLEEP: "(storing a sleep)",
-    steps.SAVE_ERROR: "(storing the error of a step)",
-    steps.DELETE_ERRORS: "(forgetting the error of a step)",
-    steps.LOAD_MESSAGES: "(reading the messages)",
-    steps.ADOPT_MESSAGES: "(copying the messages of a replayed job)",
-    steps.SAVE_WAIT: "(storing a wait)",
-    steps.SAVE_TIMEOUT: "(storing a timeout)",
+    steprecords.LOAD_STEPS: "(reading the steps)",
+    steprecords.SAVE_STEP: "(storing a step)",
+    steprecords.SAVE_SLEEP: "(storing a sleep)",
+    steprecords.SAVE_STEP_AFTER_FAILURES: "(storing a step)",
+    steprecords.LOAD_MESSAGE: "(reading the messages)",
+    steprecords.LOAD_MESSAGES: "(reading the messages)",
+    steprecords.ADOPT_MESSAGES: "(copying the messages of a replayed job)",
+    steprecords.SAVE_WAIT: "(storing a wait)",
+    steprecords.SAVE_TIMEOUT: "(storing a timeout)",
     LOAD_CURSOR: "(reading the cursor)",
     SAVE_CURSOR: "(storing the cursor)",
 }
@@ -63,7 +63,7 @@ _MAX_ATTEMPTS: Final = 100
 """Ends a run whose handler sleeps or snoozes forever."""
 
 _ATTEMPT_COLUMNS: Final = frozenset(
-    {"attempts", "requeues", "available_at", "claimed_at", "locked_by", "locked_until", "updated_at"}
+    {"attempts", "requeues", "errors", "available_at", "claimed_at", "locked_by", "locked_until", "updated_at"}
 )
 """The columns of the job itself that a retry changes."""
 _GENERATED_PLACEHOLDER: Final = "(new)"
@@ -93,9 +93,9 @@ def crash_everywhere(
     """Crash *handler* before each of its statements, run it again each time, and compare the results.
 
     The result of a run is the contents of all tables to which it has written. Each run starts with the same data, and
-    is rolled back afterwards. Generated IDs and timestamps of the test may differ. A job that sleeps is followed to
-    its end, with crashes before each step is stored and after each sleep has begun. A wait for a message times
-    out, unless you `send` the message first. A job that works in batches is crashed in each of them.
+    is rolled back afterwards. Generated IDs and timestamps of the test may differ. A job with steps is followed
+    through its retries and sleeps, with crashes before each step is stored and after each sleep has begun. A wait for a
+    message times out, unless you `send` the message first. A job that works in batches is crashed in each of them.
 
     Args:
         handler: The function that the queue has registered for the job's topic.
@@ -263,7 +263,7 @@ class _CrashTest:
                 return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._side_effects))
 
     def _run_to_end(self, hook: AttemptHook) -> AttemptRecord:
-        """Run the job, again after each crash, sleep and batch, and return the last attempt."""
+        """Run the job, again after each crash, sleep, batch and failed step, and return the last attempt."""
         attempts = batches = 0
         while attempts < _MAX_ATTEMPTS and batches < _MAX_ATTEMPTS * BATCHES_PER_ATTEMPT:
             worker = self._make_worker(hook)
@@ -278,7 +278,7 @@ class _CrashTest:
                 with short_transaction(worker.engine) as connection:
                     connection.execute(statements.advance_steps(), {"by": record.delay})
                     connection.execute(statements.advance_waits(), {"by": record.delay})
-            else:
+            elif not (record.state is JobState.FAILED and worker.has_used_steps):
                 break
         return record
 

@@ -24,7 +24,7 @@ from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.engines import sync_engine
@@ -43,7 +43,7 @@ from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin, limited_request
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
-from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
+from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.execution.runner import Runner
@@ -128,6 +128,7 @@ class InlineWorker:
         self._records: list[AttemptRecord] = []
         self.batches = 0
         """How many attempts have committed a batch that was not the last."""
+        self.has_used_steps = False
 
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
@@ -150,7 +151,8 @@ class InlineWorker:
             partial(_make_session, async_sessions) if async_sessions else None,
             json_serializer(self.engine.dialect),
             self._store,
-            run_blocking=partial(_call_inline, asyncio.Lock()),
+            run_blocking=self._connection.call_inline,
+            run_function=self._connection.call_in_thread,
             expects_deployments=False,
         )
         self._executor = _InlineExecutor(self.tracker, runner)
@@ -285,6 +287,7 @@ class InlineWorker:
             if not self.shared.crashed:  # the handler may have swallowed WorkerCrashed
                 self.shared.unwind(depth)
                 self._settle()
+        self.has_used_steps |= claim_state(attempt.claim).steps is not None
         if self.shared.crashed:
             # As after a real crash, the commits and the lease remain, and open transactions are rolled back.
             self._has_crashed = True
@@ -350,8 +353,26 @@ class _InlineConnection:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
+        self._lock = asyncio.Lock()  # concurrent steps share the test's connection
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    async def call_inline(self, function: Callable[[], Any]) -> Any:
+        """Call a *function* of the worker that uses this connection, on behalf of an async handler."""
+        await asyncio.sleep(0)  # let other tasks start, as they would while this one waits for a thread
+        async with self._lock:
+            return await greenlet_spawn(function)
+
+    async def call_in_thread(self, function: Callable[[], Any]) -> Any:
+        """Call the sync *function* of a step in a thread, as a worker does."""
+        self._loop = asyncio.get_running_loop()
+        async with self._lock:
+            return await run_in_thread(function)
 
     def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], **_options: object) -> Rows:
+        if self._loop is not None and self._loop.is_running() and running_loop() is None:
+            # A step that is nested in a sync one. The test's connection may work only in its event loop.
+            fetch = greenlet_spawn(self.fetch_all, statement, parameters)
+            return asyncio.run_coroutine_threadsafe(fetch, self._loop).result()
         with short_transaction(self._engine) as connection:
             return connection.execute(statement, parameters).all()
 
@@ -505,9 +526,3 @@ def _make_session(factory: Callable[[], _AnySession]) -> _AnySession:
 async def _run_task(start: StartTask) -> None:
     """Run the handler in its own task, so that an interruption does not cancel the test."""
     await start(asyncio.get_running_loop())
-
-
-async def _call_inline(lock: asyncio.Lock, function: Callable[[], Any]) -> Any:
-    await asyncio.sleep(0)  # let other tasks start, as they would while this one waits for a thread
-    async with lock:  # concurrent steps share the test's connection
-        return await greenlet_spawn(function)

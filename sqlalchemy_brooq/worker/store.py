@@ -554,6 +554,7 @@ def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -
         "outcome_progress": [outcome.progress and _encode_progress(outcome.progress) for outcome in outcomes],
         "outcome_clear_payload": [outcome.clear_payload for outcome in outcomes],
         "outcome_result_dropped": [outcome.result_dropped for outcome in outcomes],
+        "outcome_ended_by_step": [outcome.ended_by_step for outcome in outcomes],
         "outcome_receiving": [json.dumps(outcome.receiving) if outcome.receiving else None for outcome in outcomes],
     }
     if any(outcome.hold for outcome in outcomes):

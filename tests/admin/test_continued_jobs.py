@@ -33,13 +33,13 @@ def charge() -> None:
 
 @pytest.fixture
 def dead_id(engine: Engine, make_queue: MakeQueue) -> UUID:
-    """A dead job with a unique key, a received message, a handled error and a result."""
+    """A dead job with a unique key, a received message, a failed step and a result."""
     queue = make_queue(engine)
 
-    @queue.handler("t")
+    @queue.handler("t", max_attempts=1)
     def handle(claim: Claim) -> None:
         claim.receive("paid", timeout=0)
-        with suppress(Declined):
+        with suppress(brooq.StepFailed):
             claim.step("charge", charge)
         claim.step("cancel", int)
         raise brooq.FailJob
@@ -66,7 +66,7 @@ def test_copy_shows_the_error_and_its_original(engine: Engine, database_url: URL
         "cancel": None,
     }
     for text in (page, shown):
-        assert all(part in text for part in ("handled error", "Declined: insufficient funds", str(dead_id)))
+        assert all(part in text for part in ("failed", "Declined: insufficient funds", str(dead_id)))
         assert "continues" in text.lower()
     assert "hunter2" not in f"{job}{page}{shown}"
 

@@ -1,8 +1,8 @@
 """Orders: jobs of several steps that are replayed twice, while their messages are sent to the first job.
 
-The first job handles an error, fails once in each of several steps, receives a message and ends up dead. Its copy is
-canceled at a random time, and the second copy finishes. Each replay either continues or restarts. A *line* is a job
-together with the copies that continue it.
+The first job catches a final failure, fails once in each of several steps, receives a message and ends up dead. Its
+copy is canceled at a random time, and the second copy finishes. Each replay either continues or restarts. A *line* is a
+job together with the copies that continue it.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ REPLAY_VIOLATIONS: Final = {
         "order_job WHERE generation = 0 AND id NOT IN (SELECT first_id FROM order_job WHERE state = 'done')"
     ),
     "orders that died although they made progress": "order_job WHERE state = 'dead' AND last_error !~ '^FailJob'",
-    # An attempt that has lost its job may still call a step, so only those count that began later. A handled error
+    # An attempt that has lost its job may still call a step, so only those count that began later. A final failure
     # must have been stored by the time that a later step is.
-    "calls of a step whose result or handled error was recorded": f"""{_CALLS} WHERE EXISTS (
+    "calls of a step whose result or failure was recorded": f"""{_CALLS} WHERE EXISTS (
         SELECT FROM brooq_step AS recorded JOIN order_job AS owner ON owner.id = recorded.job_id
         WHERE owner.line = caller.line AND recorded.name ~ '^[0-9]$' AND recorded.name >= step::text
         AND recorded.created_at < step_call.claimed_at
@@ -89,10 +89,6 @@ _LOG_CALL: Final = """
 INSERT INTO step_call VALUES (:id, :original_id, :step, :claimed_at)
 RETURNING (SELECT count(*) FROM transition WHERE job_id = :id AND new = 'failed')
 """
-
-
-class DeclinedError(Exception):
-    """The error that an order handles."""
 
 
 def add_order(engine: Engine, round_number: int) -> None:
@@ -161,11 +157,11 @@ def _run_order(recorder: Recorder, claim: brooq.Claim) -> dict[str, int]:
         failures = recorder.execute(_LOG_CALL, step=step, **attempt)
         time.sleep(random.uniform(0, 0.05))
         if step == DECLINED_STEP:
-            raise DeclinedError
+            raise brooq.FailJob("declined")
         if is_first_job and step in FAILING_STEPS and failures < step:
             raise RuntimeError("each of these steps fails once")
 
-    with suppress(DeclinedError):
+    with suppress(brooq.StepFailed):
         claim.step(str(DECLINED_STEP), call, DECLINED_STEP)
     for step in FAILING_STEPS:
         claim.step(str(step), call, step)

@@ -37,6 +37,7 @@ def test_one_redacted_event_per_failure(engine: Engine, log_level: int) -> None:
         "commit": "IntegrityError",
         "timeout": "AttemptTimeout",
         "middleware": "OSError",
+        "step": "ZeroDivisionError",  # once for the retry, and once for the final failure
     }
     jobs = [Job(topic, secret) for topic in [*failures, "quiet"]]
     add_jobs(engine, *jobs)
@@ -130,6 +131,7 @@ def run_worker(url: str, log_level: int) -> None:
         raise OSError
 
     queue.register("middleware", lambda claim: None)
+    queue.register("step", lambda claim: claim.step("a", divmod, 1, 0))
     sentry.install(queue)
     sentry.install(queue)
     with queue:

@@ -176,13 +176,10 @@ def test_messages(engine: Engine, queue: brooq.Queue, session: Session) -> None:
 def test_replays_continue(engine: Engine, queue: brooq.Queue, session: Session) -> None:
     @queue.handler("t", keep_result=True, max_attempts=1)
     def handle(claim: Claim) -> Any:
-        with suppress(ValueError):
+        with suppress(brooq.StepFailed):
             claim.step("handled", int, "x")
-        try:
-            first = claim.step("first", lambda: claim.id == claim.original_id)
-            claim.step("broken", lambda: 1 // (claim.id != claim.original_id))
-        finally:
-            claim.step("cleanup", int)
+        first = claim.step("first", lambda: claim.id == claim.original_id)
+        claim.step("broken", lambda: 1 // (claim.id != claim.original_id))
         with suppress(TimeoutError):
             claim.receive("never", timeout=0)
         return [first, claim.receive("early", timeout=0), claim.receive("late", timeout="1h")]

@@ -1,4 +1,4 @@
-"""Version 0.2.0 runs beside this version, and the jobs that version 0.1.0 has left run after an upgrade."""
+"""Version 0.3.0 runs beside this version, and the jobs that version 0.1.0 has left run after an upgrade."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 pytestmark = pytest.mark.slow
 
 
-RELEASES: Final = {"0.1.0": "972de40", "0.2.0": "2f4d8126"}
+RELEASES: Final = {"0.1.0": "972de40", "0.3.0": "676911de"}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
 import itertools, os, pathlib, signal, time
@@ -50,12 +50,13 @@ def record(claim, session):
 
 def stepped(claim):
     claim.step("first", lambda: 1)
+    claim.sleep("nap", "10ms")
     try:
-        claim.step("second", lambda: 1 / 0)
-    except ZeroDivisionError:
-        claim.sleep("nap", "10ms")
+        claim.receive("nothing", timeout=0)
+    except TimeoutError:
+        claim.step("second", lambda: 2)
     else:
-        raise AssertionError("a stored error was taken for a result")
+        raise AssertionError("a timeout was taken for a message")
     if claim.attempt == 1:
         raise brooq.RetryLater("10ms")
     claim.chain(brooq.Job("follow"))
@@ -179,7 +180,7 @@ def deployment(
         yield Deployment(project, empty_engine, old, processes)
 
 
-@pytest.mark.parametrize("deployment", ["0.2.0"], indirect=True)
+@pytest.mark.parametrize("deployment", ["0.3.0"], indirect=True)
 def test_no_job_is_lost_in_a_rolling_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
     old = deployment.start_worker("old")
     deployment.wait_for_every_topic("old")

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import worker
 from sqlalchemy_brooq.worker.claiming import keyrotation, limits, planner, search
 from sqlalchemy_brooq.worker.claiming.timing import TimeBudget
-from sqlalchemy_brooq.worker.execution import steps
+from sqlalchemy_brooq.worker.execution import steprecords
 from sqlalchemy_brooq.worker.services import dispatcher, leases
 from tests.protocol.changes import Change, Row, Snapshot
 from tests.protocol.faults import Fault, FaultyConnection, FaultySession
@@ -118,7 +118,7 @@ class Harness:
         monkeypatch.setattr(limits_sql, "_IDLE_TIMEOUT", "0")  # on a busy machine, a step would look frozen
         monkeypatch.setattr(limits, "LOCK_TOPIC", limits_sql.lock_topic())
         # Otherwise a job could become due in the middle of a step.
-        monkeypatch.setattr(steps, "_OPEN_SENDER_DELAY", timedelta(hours=1))
+        monkeypatch.setattr(steprecords, "_OPEN_SENDER_DELAY", timedelta(hours=1))
 
     def clock(self) -> float:
         return self.started + self.elapsed

@@ -23,7 +23,7 @@ MUTABLE_COLUMNS: Final[Mapping[Event, frozenset[str]]] = {
     Event.CLAIMED: frozenset({"attempts", "claimed_at", "locked_by", "locked_until", "receiving"}),
     Event.DONE: frozenset({"result", "payload", "meta", "progress"}),
     Event.FAILED: frozenset({"attempts", "available_at", "locked_by", "locked_until", "last_error", "errors"}),
-    Event.DEAD: frozenset({"last_error", "errors"}),
+    Event.DEAD: frozenset({"last_error", "errors", "meta"}),
     Event.CANCELED: frozenset({"last_error"}),
     Event.REQUEUED: frozenset(
         {"attempts", "requeues", "available_at", "locked_by", "locked_until", "progress", "receiving"}
@@ -100,7 +100,11 @@ def check_outcome(change: Change, outcome: Outcome) -> None:
     if old.state == JobState.PROCESSING:
         assert tuple(new.receiving or ()) == outcome.receiving
     assert new.progress == (outcome.progress._asdict() if outcome.progress else old.progress)
-    flags = {"payload_cleared": outcome.clear_payload, "result_dropped": outcome.result_dropped}
+    flags = {
+        "payload_cleared": outcome.clear_payload,
+        "result_dropped": outcome.result_dropped,
+        "ended_by_step": outcome.ended_by_step,
+    }
     added = {name: True for name, is_set in flags.items() if is_set}
     assert new.payload == ({} if outcome.clear_payload else old.payload)
     assert new.meta == ((old.meta or {}) | added if added else old.meta)

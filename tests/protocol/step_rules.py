@@ -34,7 +34,7 @@ MESSAGE: Final = "approval"
 _numbers: Final = itertools.count(1)
 
 
-class StepFailed(Exception):
+class Unavailable(Exception):
     pass
 
 
@@ -64,6 +64,8 @@ class Line:
     """The values that ``brooq_step`` must have for the last job, by name; ``None`` for an error."""
     message: int | None = None
     has_timed_out: bool = False
+    unhandled: set[str] = field(default_factory=set)
+    """The failures in `stored` that no step has followed."""
     sender: OpenTransaction | None = None
     has_run: bool = False
     """Whether the last job has run the task."""
@@ -81,8 +83,10 @@ class StepsModel(TaskRules):
         """Hypothesis disables most rules in each example, so a few examples could miss a feature."""
         self.enqueue_job(has_key=True)
         fails_early, times_out = Plan(frozenset({"reserve"})), Plan(times_out=True)
-        self.run_attempts(0, 0, [fails_early, Plan(frozenset({"charge", "invoice"}), fault), Plan(trouble=incident)])
-        self.run_attempts(0, 0, [times_out])
+        self.run_attempts(0, 0, [fails_early, *[Plan(frozenset({"charge", "invoice"}), fault)] * MAX_ATTEMPTS])
+        self.run_attempts(0, 0, [Plan(frozenset({"invoice"}))] * MAX_ATTEMPTS)
+        self.replay_line(0, restart=False, sender=None)  # the step is repeated
+        self.run_attempts(0, 0, [Plan(trouble=incident), times_out])
         self.replay_line(0, restart=False, sender=None)  # the wait starts again
         self.replay_line(0, restart=False, sender=Sender.STAYS_OPEN)
         self.run_attempts(1, 0, [times_out])  # but not while the sender may commit
@@ -127,7 +131,7 @@ class StepsModel(TaskRules):
 
     @invariant()
     def check_stored_steps(self) -> None:
-        """A job has the results and handled errors of its line, and nothing from an attempt that had lost it."""
+        """A job has the results and failures of its line, and nothing from an attempt that had lost it."""
         rows = self.harness.query("SELECT job_id, name, value FROM brooq_step")
         for line in set(self.lines.values()):
             found = {name: value for job_id, name, value in rows if job_id == line.jobs[-1]}
@@ -178,8 +182,10 @@ class StepsModel(TaskRules):
         line = self.lines[copy.id] = Line([]) if copy.id in self.restarted else self.lines[original.id]
         line.jobs.append(copy.id)
         line.has_run = False
-        if original.state == JobState.DEAD and original.last_error.startswith("TimeoutError"):
+        if original.state == JobState.DEAD and original.last_error.startswith(("TimeoutError", "StepFailed")):
             line.has_timed_out = False
+            while line.unhandled:
+                del line.stored[line.unhandled.pop()]
 
     @rule(index=WORKER)
     def run_retention(self, index: int) -> None:
@@ -258,8 +264,7 @@ class Run:
         self.step("reserve")
         try:
             self.step("charge")
-        except StepFailed:
-            self.line.stored[ERROR_PREFIX + "charge"] = None  # by the next step, before anything can interfere
+        except brooq.StepFailed:
             self.expected = Event.DONE
         self.step("invoice")
         self.receive()
@@ -269,14 +274,17 @@ class Run:
         """The function is called unless the step has a stored outcome, and only the job's holder stores a result."""
         claim, stored, value = self.attempt.claim, self.line.stored, next(_numbers)
         is_new = name not in stored and ERROR_PREFIX + name not in stored
+        attempts = 1 if self.has_progressed else claim.attempt - claim.requeues
+        assert claim.is_last_attempt == (attempts >= MAX_ATTEMPTS)
+        if is_new and name in self.plan.failing:
+            self.expected = Event.FAILED
         try:
             with self.faults:
                 result = claim.step(name, self.call, name, value, is_new=is_new)
-        except StepFailed:
-            assert name in self.plan.failing if is_new else ERROR_PREFIX + name in stored
-            attempts = 1 if self.has_progressed else claim.attempt - claim.requeues
-            assert claim.is_last_attempt == (attempts >= MAX_ATTEMPTS)
-            self.expected = Event.DEAD if claim.is_last_attempt else Event.FAILED
+        except brooq.StepFailed:
+            assert (name in self.plan.failing and attempts >= MAX_ATTEMPTS) if is_new else ERROR_PREFIX + name in stored
+            self.expected = Event.DEAD
+            self.check_result(ERROR_PREFIX + name, None, None)
             raise
         assert self.model.holds(self.attempt)
         self.check_result(name, result, value)
@@ -284,7 +292,7 @@ class Run:
     def call(self, name: str, value: int, *, is_new: bool) -> int:
         assert is_new
         if name in self.plan.failing:
-            raise StepFailed
+            raise Unavailable
         trouble, self.trouble = self.trouble, None
         if isinstance(trouble, Incident):
             self.model.interfere(self.index, self.job_id, trouble, partial(self.model.run_job, self.job_id, Plan()))
@@ -292,11 +300,13 @@ class Run:
             self.faults.enter_context(self.worker.shared_connection.inject(trouble))
         return value
 
-    def check_result(self, name: str, result: int, new_value: int | None) -> None:
+    def check_result(self, name: str, result: int | None, new_value: int | None) -> None:
         """A stored value never changes. A new one is progress, which renews the attempts."""
         row, is_new = self.model.snapshot.rows[self.job_id], name not in self.line.stored
         assert result == self.line.stored.setdefault(name, new_value)
         self.has_progressed |= is_new
+        if is_new and not name.startswith(RECEIVED_PREFIX):
+            self.line.unhandled = {name} if name.startswith(ERROR_PREFIX) else set()
         self.model.expect(progress=[row.id] if is_new and (row.attempts, row.requeues) != (1, 0) else [])
 
     def receive(self) -> None:

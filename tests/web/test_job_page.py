@@ -84,7 +84,7 @@ def test_steps_end_where_the_job_stands(engine: Engine) -> None:
     *finished, current = step_rows(ApiClient(engine).get_page(path))
 
     assert [row.split()[-1] for row in finished] == ["\N{EN DASH}", "39s", "54s", "5m", "24s"]
-    assert "handled error CardError" in finished[2]
+    assert "failed CardError" in finished[2]
     assert current.startswith("approval now waiting for this message")
     assert "CardError" not in ApiClient(engine, masks=["errors"]).get_page(path)
 

@@ -15,6 +15,7 @@ from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import invoke
 from tests.support.databases import Admin, fresh_database
 from tests.support.queues import MakeQueue, add_jobs, count_by_state
+from tests.support.steps import throw
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import eventually, job_row
 
@@ -75,8 +76,8 @@ def test_text_that_the_encoding_lacks_does_not_change_an_outcome(
     def handle(claim: brooq.Claim, session: object = None) -> str:
         claim.progress(1, 2, message="5 €")
         if not transactional:
-            with suppress(ValueError):
-                claim.step("handled", int, "5 €")
+            with suppress(brooq.StepFailed):
+                claim.step("handled", throw, brooq.FailJob("5 €"))
             claim.step("next", int)
         if claim.payload != "return":
             raise {"cancel": brooq.CancelJob, "fail": brooq.FailJob, "error": ValueError}[claim.payload]("5 €")

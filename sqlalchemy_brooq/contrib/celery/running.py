@@ -71,7 +71,7 @@ class Execution:
         meta = claim_state(claim).read_meta()
         self._task = task
         self._claim = claim
-        self._attempt, self._steps = open_attempt(claim)
+        self._attempt, self._records = open_attempt(claim)
         self._has_started_before = bool(meta.get(STARTED))
         self._is_revoked = bool(meta.get(REVOKED))
         self._is_replay = "replays" in meta
@@ -143,7 +143,7 @@ class Execution:
     def _update(self, meta: dict[str, Any], **columns: Any) -> Any:
         """Call ``update_job``. An outage must not count towards ``max_attempts``, which retries may have used up."""
         try:
-            return self._steps.update_job(meta, **columns)
+            return self._records.update_job(meta, **columns)
         except DBAPIError as error:
             if is_transient(error):
                 raise brooq.PreserveAttempt("the database is unavailable") from error
@@ -193,7 +193,7 @@ class Execution:
     def _end_reported(self, error: Exception) -> NoReturn:
         """Make the job dead without its ``on_failure`` job, which would report it a second time."""
         with suppress(Exception):  # that is better than running the task again
-            self._steps.update_job({}, on_failure=None)
+            self._records.update_job({}, on_failure=None)
         _decide(Event.DEAD, error)
 
 

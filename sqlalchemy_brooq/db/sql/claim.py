@@ -73,7 +73,7 @@ from sqlalchemy_brooq.db.sql.common import (
 from sqlalchemy_brooq.db.sql.holds import insert_holds, key_group, next_topic_free
 from sqlalchemy_brooq.db.sql.overrides import overrides_array
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
+from sqlalchemy_brooq.states import ENDED_BY_STEP, PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
 
 DONE_OUTCOME: Final[dict[str, Any]] = {**CLAIM_KEY, "result": Text()}
 """The columns of an outcome in a batch that has only successes, with nothing but results to write."""
@@ -88,6 +88,7 @@ OUTCOME: Final[dict[str, Any]] = {
     "progress": Text(),
     "clear_payload": Boolean(),
     "result_dropped": Boolean(),
+    "ended_by_step": Boolean(),
     "receiving": Text(),
 }
 """The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
@@ -347,7 +348,11 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
     errors = append_error(outcome["error"], outcome["traceback"])
     meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
-    flags = {PAYLOAD_CLEARED: outcome["clear_payload"], RESULT_DROPPED: outcome["result_dropped"]}
+    flags = {
+        PAYLOAD_CLEARED: outcome["clear_payload"],
+        RESULT_DROPPED: outcome["result_dropped"],
+        ENDED_BY_STEP: outcome["ended_by_step"],
+    }
     set_flags = func.jsonb_strip_nulls(json_object(**{key: func.nullif(flag, false()) for key, flag in flags.items()}))
     return _done_values(outcome) | {
         "state": state,

@@ -39,7 +39,7 @@ from sqlalchemy_brooq.db.sql.common import (
     state_literal,
     unnest_params,
 )
-from sqlalchemy_brooq.db.sql.steps import while_held
+from sqlalchemy_brooq.db.sql.steps import handled_mark, while_held
 from sqlalchemy_brooq.models import JOB, MESSAGE, WAIT
 from sqlalchemy_brooq.states import TERMINAL, UNSUCCESSFUL, JobState
 
@@ -109,6 +109,12 @@ def load_messages() -> Executable:
     return select(row.name, cast(row.value, Text).label("value"), row.timed_out)
 
 
+def load_message() -> Executable:
+    """Like `load_messages`, for only the message ``message`` or its timeout."""
+    columns = MESSAGE.c.name, cast(MESSAGE.c.value, Text).label("value"), MESSAGE.c.timed_out
+    return select(*columns).where(MESSAGE.c.job_id == JOB_ID, MESSAGE.c.name == _NAME)
+
+
 @cache
 def inherited_messages() -> AnySelect:
     """Select (name, value, created_at) of the messages of the jobs in the array ``predecessors``, without timeouts."""
@@ -142,8 +148,8 @@ def save_timeout() -> Executable:
 
     It waits for a sender's open transaction. The other parameters are those of `while_held`.
     """
-    row = while_held(_NAME, true(), true())
-    timeout = insert(MESSAGE).from_select(["job_id", "name", "timed_out", "resolved"], row)
+    row = while_held(_NAME, handled_mark(is_handled=False).label("value"), true(), true())
+    timeout = insert(MESSAGE).from_select(["job_id", "name", "value", "timed_out", "resolved"], row)
     timeout = timeout.on_conflict_do_update(index_elements=_KEY, set_={"resolved": true()})
     return timeout.returning(MESSAGE.c.name, cast(MESSAGE.c.value, Text).label("value"), MESSAGE.c.timed_out)
 

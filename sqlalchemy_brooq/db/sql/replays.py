@@ -19,7 +19,6 @@ from sqlalchemy import (
     cast,
     exists,
     func,
-    literal,
     literal_column,
     or_,
     select,
@@ -45,9 +44,10 @@ from sqlalchemy_brooq.db.sql.common import (
     state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
-from sqlalchemy_brooq.errors import describe_timeout
+from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED
 from sqlalchemy_brooq.models import JOB, MESSAGE, OPTION_COLUMNS, STEP
 from sqlalchemy_brooq.states import (
+    ENDED_BY_STEP,
     HOOK_FOR,
     INHERITED_META,
     PAYLOAD_CLEARED,
@@ -154,12 +154,22 @@ def _with_copied_progress(new_jobs: AnySelect) -> Executable:
         rows = select(*values).where(*of_originals, is_continuing, *conditions)
         return insert(table).from_select(list(table.c), materialized(rows)).cte(f"copied_{table.name}")
 
-    return new_jobs.add_cte(copy_rows(STEP), copy_rows(MESSAGE, _is_fatal_timeout().is_not(true())))
+    steps = copy_rows(STEP, _is_repeated(STEP, STEP.c.name.startswith(ERROR_PREFIX)).is_not(true()))
+    return new_jobs.add_cte(steps, copy_rows(MESSAGE, _is_repeated(MESSAGE, MESSAGE.c.timed_out).is_not(true())))
 
 
-def _is_fatal_timeout() -> ColumnElement[bool]:
-    """Match the timeouts that have made their job dead, which its ``last_error`` lists."""
-    before, after = describe_timeout("{}").split("{}")
-    error = func.concat(literal(f"{TimeoutError.__name__}: {before}", Text), MESSAGE.c.name, literal(after, Text))
-    is_dead = job_column("state", MESSAGE.c.job_id) == state_literal(JobState.DEAD)
-    return and_(MESSAGE.c.timed_out, is_dead, func.strpos(job_column("last_error", MESSAGE.c.job_id), error) > 0)
+def _is_repeated(table: Table, is_failure: ColumnElement[bool]) -> ColumnElement[bool]:
+    """Match the failed steps or timed-out waits that a replay tries again: see `ENDED_BY_STEP` and `HANDLED`.
+
+    Version 0.3.0 wrote neither key. Its failures count as handled if a step was stored after them, and its timeouts
+    may have ended any job that is dead.
+    """
+    handled = func.jsonb_extract_path(table.c.value, HANDLED, type_=JSONB)
+    later = STEP.alias("later")
+    is_later = later.c.job_id == table.c.job_id, later.c.created_at >= table.c.created_at, later.c.name != table.c.name
+    has_later_step = select(later.c.name).where(*is_later).limit(1).correlate(table).scalar_subquery().is_not(None)
+    is_unhandled = case((handled.is_(None), ~has_later_step), else_=cast(handled, Text) == "false")
+    ended_by_step = func.jsonb_extract_path(job_column("meta", table.c.job_id), ENDED_BY_STEP).is_not(None)
+    if table is MESSAGE:
+        ended_by_step |= handled.is_(None) & (job_column("state", table.c.job_id) == state_literal(JobState.DEAD))
+    return case((is_failure, ended_by_step & is_unhandled))

@@ -7,19 +7,21 @@ the result of a step     the step's name                       yes
 a received message       `RECEIVED_PREFIX` and its name        yes
 the cursor of batches    empty                                 yes
 a sleep                  the sleep's name                      no
-a step's handled error   `ERROR_PREFIX` and the step's name    no
+a step's final failure   `ERROR_PREFIX` and the step's name    yes
 ======================== ===================================== ===========
 
-Progress commits together with `renewed_attempts`. A replay that continues gets a copy of all rows.
+Progress commits together with `renewed_attempts`. A replay that continues gets a copy of the rows, except for
+the failures that it repeats; see `HANDLED`.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import Update, any_, bindparam, case, cast, delete, func, literal, or_, select, update
+from sqlalchemy import Update, any_, bindparam, case, cast, func, literal, literal_column, or_, select, update
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
 from sqlalchemy.types import Text
@@ -40,7 +42,7 @@ from sqlalchemy_brooq.db.sql.common import (
     materialized,
     per_row,
 )
-from sqlalchemy_brooq.models import JOB, STEP
+from sqlalchemy_brooq.models import JOB, MESSAGE, STEP
 from sqlalchemy_brooq.states import HOOK_FOR, MAX_NAME_LENGTH, Event
 
 _META: Final = cast(JOB.c.meta, Text).label("meta")
@@ -49,16 +51,28 @@ _META: Final = cast(JOB.c.meta, Text).label("meta")
 ERROR_PREFIX: Final = "error:".ljust(MAX_NAME_LENGTH)
 RECEIVED_PREFIX: Final = "received:".ljust(MAX_NAME_LENGTH)
 
+HANDLED: Final = "handled"
+"""A key in the value of a step's failure and of a wait's timeout: whether the task has gone on from it.
+
+It is false at first, and becomes true with the outcome of a step that the task has called afterwards. A replay never
+repeats what was handled, or a job that has refunded an order could still ship it. Rows of version 0.3.0 lack the key.
+"""
+
 
 def load_steps() -> Executable:
     """Select (name, value, created_at, now) of the steps of the job ``job_id``. The value is JSON text."""
     return select(*_columns(STEP)).where(STEP.c.job_id == JOB_ID)
 
 
-def save_step(*, is_progress: bool) -> Executable:
+def save_step(*, is_progress: bool, marks_handled: bool = False) -> Executable:
     """Insert a row unless it exists, and return the stored one as `load_steps` does.
 
     Parameters: ``step``, ``json``, and those of `while_held`.
+
+    Args:
+        is_progress: Whether to renew the job's attempts.
+        marks_handled: Whether to also mark as `HANDLED` the rows in the array ``failures``, and the timeouts of the
+            messages in the array ``timeouts``.
     """
     row = while_held(bindparam("step", type_=Text), cast(bindparam("json", type_=Text), JSONB))
     saved = (
@@ -69,17 +83,21 @@ def save_step(*, is_progress: bool) -> Executable:
     if not is_progress:
         return saved.returning(*_columns(STEP))
     step = saved.returning(STEP).cte("saved")
+    job_id = select(step.c.job_id).scalar_subquery()
     values = renewed_attempts(is_running=True)
     would_change = or_(*(JOB.c[name] != value for name, value in values.items()))
-    renewal = update(JOB).where(JOB.c.id == select(step.c.job_id).scalar_subquery(), would_change).values(values)
-    return select(*_columns(step)).add_cte(renewal.cte("renewed"))
+    updates = [update(JOB).where(JOB.c.id == job_id, would_change).values(values).cte("renewed")]
+    if marks_handled:
+        mark = handled_mark(is_handled=True)
+        for table, names, value in (STEP, "failures", STEP.c.value.concat(mark)), (MESSAGE, "timeouts", mark):
+            is_listed = table.c.name == any_(bindparam(names, type_=TEXT_ARRAY))
+            updates.append(update(table).where(table.c.job_id == job_id, is_listed).values(value=value).cte(names))
+    return select(*_columns(step)).add_cte(*updates)
 
 
-def delete_steps() -> Executable:
-    """Delete the rows with the names in the array ``steps``. Returns the job's ID, with the fence of `while_held`."""
-    job = while_held().cte("job_held")
-    is_given = STEP.c.job_id == select(job).scalar_subquery(), STEP.c.name == any_(bindparam("steps", type_=TEXT_ARRAY))
-    return select(job).add_cte(delete(STEP).where(*is_given).cte("deleted"))
+def handled_mark(*, is_handled: bool) -> ColumnElement[Any]:
+    """Return a JSON object with only the key `HANDLED`."""
+    return literal_column(f"'{json.dumps({HANDLED: is_handled})}'::jsonb", JSONB)
 
 
 @cache

@@ -97,6 +97,8 @@ class Attempt:
     start_by: float = math.inf
     """The job's ``expires_at``, after which the handler must not start. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
+    progressed_at: float = 0.0
+    """When a step or a message was last stored. The time limits count from then."""
     deadline: Deadline | None = None
     """A limit that a handler in ``contrib`` has set, because the jobs of its topic have different ones."""
     written_progress: Progress | None = None
@@ -358,8 +360,8 @@ class AttemptTracker:
         self.outcomes = OutcomeBuffer(dispatcher)
         self.logins = LoginHistory()
         """Login failures on connections from the application's pool, which the attempts' transactions use."""
-        self.grace_ends_at: float | None = None
-        """The `time.monotonic` value at which running handlers are interrupted; ``None`` until the worker stops."""
+        self.is_stopping = False
+        """Whether the worker's grace period has begun."""
         self._resolver = resolver
         self._limited = limited
         self._lock = threading.Lock()

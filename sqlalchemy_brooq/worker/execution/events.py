@@ -12,10 +12,10 @@ from typing import Any, Final, TypeVar
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import KEY_LIMITS
 from sqlalchemy_brooq.db.errors import format_error
-from sqlalchemy_brooq.errors import AttemptTimeout
+from sqlalchemy_brooq.errors import AttemptTimeout, PayloadMismatch
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import Event, JobState, OutcomeLabel
-from sqlalchemy_brooq.telemetry.logs import job_fields
+from sqlalchemy_brooq.telemetry.logs import format_traceback, job_fields
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
@@ -113,6 +113,17 @@ class EventReporter:
     def raised(self, claim: Claim, error: BaseException, trace: str) -> None:
         """Report an unexpected exception. *trace* comes from `format_traceback`."""
         log_attempt(logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s raised", error=error, traceback=trace)
+
+    def step_raised(self, claim: Claim, name: str, error: BaseException) -> None:
+        """Report an exception of a step that the attempt does not end with, so that middleware would not see it."""
+        for listener in claim_state(claim).step_listeners:
+            listener(name, error)
+        if isinstance(error, PayloadMismatch):  # its cause may quote the payload
+            error = PayloadMismatch(*error.problems)
+        trace = format_traceback(error)
+        log_attempt(
+            logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s: step %r raised", name, error=error, traceback=trace
+        )
 
     def result_dropped(self, claim: Claim, error: BaseException) -> None:
         """Report a return value that cannot be stored."""

@@ -221,7 +221,7 @@ class Executor:
 
         A ``KeyboardInterrupt`` cuts the grace period short and is re-raised afterwards.
         """
-        self._tracker.grace_ends_at = time.monotonic() + grace
+        self._tracker.is_stopping = True
         try:
             with self._condition:
                 self._condition.wait_for(lambda: self._forced or self._is_drained(), grace)

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.errors import mark_misuse
+from sqlalchemy_brooq.errors import Suspended, mark_misuse
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.worker.execution import retry
 
@@ -75,7 +75,7 @@ class MiddlewareCall:
             # Python wraps a StopIteration that passes through a generator in a RuntimeError.
             if raised is error or (isinstance(error, StopIteration) and raised.__cause__ is error):
                 error.with_traceback(trace)  # without the frames of the middleware
-            elif error is not None and (retry.is_interruption(error) or retry.suspension(error) is not None):
+            elif error is not None and (retry.is_interruption(error) or isinstance(error, Suspended)):
                 log.exception("middleware %s cannot replace %s; its exception is ignored", name, type(error).__name__)
             else:
                 raise

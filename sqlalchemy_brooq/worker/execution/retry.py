@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from asyncio import CancelledError
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from typing import Final
@@ -15,7 +15,7 @@ from sqlalchemy_brooq.config import ResolvedOptions, RetryOn
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
 from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome
-from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, Event
+from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.util.durations import format_duration, parse_bounded_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
 
@@ -67,8 +67,11 @@ def decide(
         cause: Why the worker interrupted the handler. If *error* is an interruption, the cause decides the outcome.
         retryable: Whether to ignore ``retry_on``, because the error is not the handler's.
     """
+    if isinstance(error, errors.Suspended):
+        return replace(snooze(error.delay), receiving=tuple(sorted(error.receiving)))
     if cause is None or not is_interruption(error):
-        if outcome := _outcome_for_signal(attempts, options, error) or permanent_failure(error):
+        requested = None if errors.find_stored_failure(error) else _outcome_for_signal(attempts, options, error)
+        if outcome := requested or permanent_failure(error):
             return outcome
         # A library may have turned the interruption into an exception of its own.
         if _is_permanent(options, error, exempt=retryable or cause is not None):
@@ -76,9 +79,13 @@ def decide(
         return failure(attempts, options, error)
     if isinstance(cause, errors.LeaseLost):
         return None
-    if isinstance(cause, errors.Shutdown):
-        return RELEASED
-    return failure(attempts, options, cause)
+    return RELEASED if isinstance(cause, errors.Shutdown) else failure(attempts, options, cause)
+
+
+def final_error(attempts: int, options: ResolvedOptions, error: Exception) -> str | None:
+    """Return the text for ``last_error`` if *error* would make the job dead. For a step, such a failure is final."""
+    outcome = decide(attempts, replace(options, backoff=None), error)  # no need to call the backoff function
+    return outcome.error if outcome is not None and outcome.event is Event.DEAD else None
 
 
 def failure(attempts: int, options: ResolvedOptions, error: BaseException, delay: timedelta | None = None) -> Outcome:
@@ -91,26 +98,12 @@ def failure(attempts: int, options: ResolvedOptions, error: BaseException, delay
 
 
 def permanent_failure(error: BaseException) -> Outcome | None:
-    """Return ``dead`` if *error* comes from a misuse or from a message's timeout, which every attempt would repeat."""
-    cause = errors.find_message_timeout(error) or find_misuse(error)
+    """Return ``dead`` if every attempt would repeat *error*: a misuse, a failed step or a wait that timed out."""
+    cause = errors.find_stored_failure(error) or find_misuse(error)
     if cause is None:
         return None
     text = format_error(error) if cause is error else _with_cause(error, cause)
     return Outcome(Event.DEAD, error=text)
-
-
-def list_timeouts(outcome: Outcome, timeouts: Sequence[TimeoutError]) -> Outcome:
-    """Add the *timeouts* of waits for messages to the error of *outcome*, if the outcome is ``dead``.
-
-    A replay restarts the waits that ``last_error`` lists.
-    """
-    if outcome.event is not Event.DEAD or not timeouts:
-        return outcome
-    listed = [format_error(timeout) for timeout in timeouts]
-    room = MAX_ERROR_LENGTH - len("; ".join(["", *listed]))
-    text = (outcome.error or "")[: max(room, 0)]
-    missing = [each for each in listed if each not in text]
-    return replace(outcome, error=sanitize_text("; ".join([text, *missing])))
 
 
 def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
@@ -145,27 +138,13 @@ def is_interruption(error: BaseException) -> bool:
     return isinstance(error, Interruption | CancelledError)
 
 
-def suspension(error: BaseException) -> errors.Suspended | None:
-    """Return *error* if it is `Suspended`, and ``None`` for any other exception.
-
-    A group that contains only suspensions is merged into one, with the shortest delay and all awaited messages.
-    """
-    if not isinstance(error, BaseExceptionGroup):
-        return error if isinstance(error, errors.Suspended) else None
-    members = [member for member in map(suspension, error.exceptions) if member is not None]
-    if len(members) < len(error.exceptions):
-        return None
-    names = (name for member in members for name in member.receiving)
-    return errors.Suspended(min(member.delay for member in members), names)
-
-
 def _outcome_for_signal(attempts: int, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     if find_exception(error, errors.CancelJob):
         return Outcome(Event.CANCELED, error=_describe_signal(error))
     if find_exception(error, errors.FailJob):
         return Outcome(Event.DEAD, error=_describe_signal(error))
-    if signal := find_exception(error, errors.Snooze) or suspension(error):
-        return _outcome_for_requeue(signal)
+    if signal := find_exception(error, errors.Snooze):
+        return replace(snooze(signal.delay), hold=signal.hold)
     if find_exception(error, errors.PreserveAttempt):
         return preserved(attempts, options, error)
     if (request := find_exception(error, errors.RetryLater)) is not None:
@@ -173,12 +152,6 @@ def _outcome_for_signal(attempts: int, options: ResolvedOptions, error: BaseExce
         outcome = failure(attempts, options, error, delay)
         return replace(outcome, error=_state_delay(_describe_signal(error), request.delay, outcome.delay))
     return None
-
-
-def _outcome_for_requeue(signal: errors.Snooze | errors.Suspended) -> Outcome:
-    if isinstance(signal, errors.Snooze):
-        return replace(snooze(signal.delay), hold=signal.hold)
-    return replace(snooze(signal.delay), receiving=tuple(sorted(signal.receiving)))
 
 
 def _describe_signal(error: BaseException) -> str:

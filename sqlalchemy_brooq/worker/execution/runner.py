@@ -22,12 +22,14 @@ from sqlalchemy_brooq.errors import (
     PayloadError,
     PayloadMismatch,
     Signal,
+    Suspended,
     delay_of,
     find_exception,
+    has_stored_failure,
     mark_misuse,
 )
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
-from sqlalchemy_brooq.states import Event
+from sqlalchemy_brooq.states import TERMINAL, Event
 from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker.claiming.limits import has_key_limit
@@ -35,6 +37,7 @@ from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.execution.eventloop import run_in_thread
 from sqlalchemy_brooq.worker.execution.middleware import MiddlewareCall
+from sqlalchemy_brooq.worker.execution.steprecords import StepRecords
 from sqlalchemy_brooq.worker.execution.steps import AttemptSteps, RunBlocking
 from sqlalchemy_brooq.worker.execution.transaction import AttemptTransaction
 from sqlalchemy_brooq.worker.store import JobStore
@@ -56,6 +59,7 @@ class Runner:
         serializer: The engine's ``json_serializer``, for results.
         store: Stores the steps of handlers.
         run_blocking: Runs a blocking function on behalf of an async handler.
+        run_function: Like *run_blocking*, for the sync function of a step, which needs a thread without an event loop.
         expects_deployments: Whether a newer worker may be able to read a payload that this one cannot.
     """
 
@@ -67,6 +71,7 @@ class Runner:
         serializer: payload.Serializer | None,
         store: JobStore,
         run_blocking: RunBlocking = run_in_thread,
+        run_function: RunBlocking = run_in_thread,
         expects_deployments: bool = True,
     ) -> None:
         self._tracker = tracker
@@ -75,6 +80,7 @@ class Runner:
         self._serializer = serializer
         self._store = store
         self._run_blocking = run_blocking
+        self._run_function = run_function
         self._expects_deployments = expects_deployments
 
     def run_sync(self, attempt: Attempt) -> None:
@@ -83,8 +89,6 @@ class Runner:
         try:
             outcome = self._execute_in_middleware(attempt) if attempt.handler.middleware else self._execute(attempt)
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
-            if steps := claim_state(attempt.claim).steps:
-                steps.forget_unhandled(error)
             self._on_error(attempt, error, span)
         else:
             self._on_success(attempt, outcome, span)
@@ -96,8 +100,6 @@ class Runner:
             execute = self._aexecute_in_middleware if attempt.handler.middleware else self._aexecute
             outcome = await execute(attempt)
         except BaseException as error:  # noqa: BLE001 - SystemExit would otherwise stop the loop
-            if steps := claim_state(attempt.claim).steps:
-                await steps.aend_with(error)
             self._on_error(attempt, error, span)
         else:
             self._on_success(attempt, outcome, span)
@@ -117,7 +119,8 @@ class Runner:
         attempt = next((attempt for attempt in self._tracker.all() if attempt.claim is claim), None)
         if attempt is None:
             raise LifecycleError("steps and parents are only available while the handler runs")
-        return AttemptSteps(attempt, self._tracker, self._store, self._encode, self._run_blocking)
+        records = StepRecords(attempt, self._tracker, self._store)
+        return AttemptSteps(records, self._tracker, self._encode, self._run_blocking, self._run_function)
 
     def _execute_in_middleware(self, attempt: Attempt) -> Outcome | None:
         with contextlib.ExitStack() as stack:
@@ -163,23 +166,38 @@ class Runner:
         AttemptTransaction(self._tracker, attempt).run_sync(self._sessions(), outcome)
 
     def _call(self, attempt: Attempt, *args: Session) -> Outcome:
-        with ExitIfForked():
-            if attempt.handler.options.interrupt == "raise":
-                with attempt.raising_interruptions():
+        """Call the handler. If a step has ended the attempt, raise its error, whatever the handler has done since."""
+        state = claim_state(attempt.claim)
+        try:
+            with ExitIfForked():
+                if attempt.handler.options.interrupt == "raise":
+                    with attempt.raising_interruptions():
+                        result = attempt.handler.function(attempt.claim, *args)
+                else:
                     result = attempt.handler.function(attempt.claim, *args)
-            else:
-                result = attempt.handler.function(attempt.claim, *args)
-        return self._outcome_for(attempt, result)
+        except BaseException as error:
+            if state.steps is None or (ending := state.steps.finish(error)) is None:
+                raise
+        else:
+            if state.steps is None or (ending := state.steps.finish(None)) is None:
+                return self._outcome_for(attempt, result)
+        raise ending  # not in the except block, which would replace its context
 
     async def _acall(self, attempt: Attempt, *args: AsyncSession) -> Outcome:
-        with ExitIfForked():
-            result = await attempt.handler.function(attempt.claim, *args)
-        return self._outcome_for(attempt, result)
+        state = claim_state(attempt.claim)
+        try:
+            with ExitIfForked():
+                result = await attempt.handler.function(attempt.claim, *args)
+        except BaseException as error:
+            if state.steps is None or (ending := await state.steps.afinish(error)) is None:
+                raise
+        else:
+            if state.steps is None or (ending := await state.steps.afinish(None)) is None:
+                return self._outcome_for(attempt, result)
+        raise ending
 
     def _outcome_for(self, attempt: Attempt, result: Any) -> Outcome:
         """Return the outcome for a handler's return value. If the value cannot be stored, set ``result_dropped``."""
-        if (steps := claim_state(attempt.claim).steps) and steps.suspended:
-            raise steps.suspended  # the handler swallowed it, for example with gather(return_exceptions=True)
         if (batch_error := claim_state(attempt.claim).batch_error) is not None:
             raise batch_error  # the handler swallowed it, and the job would be done without its remaining rows
         if result is None and attempt.handler.is_task:
@@ -218,19 +236,19 @@ class Runner:
             return outcome
         retryable = attempt.transaction_failed
         outcome = retry.decide(counted_attempts(claim), options, error, claim.cause, retryable=retryable)
-        if outcome is not None and (steps := claim_state(claim).steps):
-            return retry.list_timeouts(outcome, steps.unhandled_timeouts(error))
+        if outcome is not None and outcome.state in TERMINAL and has_stored_failure(error):
+            return replace(outcome, ended_by_step=True)
         return outcome
 
     def _on_error(self, attempt: Attempt, error: BaseException, span: JobSpan | None) -> None:
         claim, options = attempt.claim, attempt.handler.options
+        error = _prefer_step_error(claim, error)
         # Inspecting the exception runs application code such as __str__, which may block or raise. So it comes
         # before the attempt is concluded, while the watchdog can still enforce the timeouts.
         try:
             outcome = attempt.outcome or self._decide(attempt, error)
             interrupted = retry.is_interruption(error)
-            deliberate = isinstance(error, PayloadMismatch) or find_exception(error, Signal) is not None
-            deliberate = deliberate or retry.suspension(error) is not None
+            deliberate = isinstance(error, PayloadMismatch | Suspended) or find_exception(error, Signal) is not None
             delay = delay_of(error)
         except BaseException:  # noqa: BLE001
             outcome = retry.failure(counted_attempts(claim), options, error)
@@ -261,6 +279,12 @@ class Runner:
                 self._tracker.reporter.delay_capped(claim, delay, options.backoff_max)
         if span is not None:
             span.end(attempt.outcome, trace)
+
+
+def _prefer_step_error(claim: Claim, error: BaseException) -> BaseException:
+    """Return *error*, or the error of a step that has ended the attempt outside of the handler, as in middleware."""
+    steps = claim_state(claim).steps
+    return error if steps is None or (ending := steps.take_ending()) is None else ending
 
 
 def _is_unavailable(error: BaseException) -> bool:

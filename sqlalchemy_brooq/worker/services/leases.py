@@ -252,7 +252,8 @@ class Watchdog(Service):
             if attempt.awaits_database:  # the attempt is settling in its own transaction
                 attempt.abort_if_stalled(self._lease)
             else:
-                delay = min(delay, self._check_timeouts(attempt, now - attempt.started_at))
+                elapsed = now - max(attempt.started_at, attempt.progressed_at)
+                delay = min(delay, self._check_timeouts(attempt, elapsed))
                 self._check_transaction(attempt, now)
                 self._check_hung(attempt, now)
         require_native_threads(LifecycleError)  # a handler may import a module that monkey-patches threading

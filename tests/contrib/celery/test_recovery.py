@@ -14,7 +14,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import advance, drain
 from sqlalchemy_brooq.testing.connection import WorkerCrashed
 from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
-from sqlalchemy_brooq.worker.execution.steps import AttemptSteps
+from sqlalchemy_brooq.worker.execution.steprecords import StepRecords
 from tests.contrib.celery.conftest import MakeApp, Run
 
 pytestmark = pytest.mark.extended
@@ -61,7 +61,7 @@ def test_outage_before_the_start_uses_no_attempt(app: Any, db: Session, run: Run
     for _ in range(5):
         run()
         advance(db, "1s")
-    with patch.object(AttemptSteps, "update_job", side_effect=OUTAGE):
+    with patch.object(StepRecords, "update_job", side_effect=OUTAGE):
         run()
     advance(db, "1h")
     run()

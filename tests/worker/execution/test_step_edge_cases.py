@@ -21,7 +21,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job, testing
 from sqlalchemy_brooq.testing import advance, crash_everywhere, drain, interrupt, run_job
-from sqlalchemy_brooq.worker.execution.steps import SAVE_STEP
+from sqlalchemy_brooq.worker.execution.steprecords import SAVE_STEP
 from tests.support.commands import render_url
 from tests.support.faults import crash_before_settle
 from tests.support.queues import SHORT_LEASE, MakeQueue, count_rows

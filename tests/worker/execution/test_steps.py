@@ -148,10 +148,10 @@ def test_replay_continues_until_it_restarts(session: Session, queue: brooq.Queue
 def test_replay_keeps_errors_messages_timeouts_and_the_end_of_sleeps(session: Session, queue: brooq.Queue) -> None:
     calls: list[str] = []
 
-    @queue.handler("t", keep_result=True)
+    @queue.handler("t", keep_result=True, retry_on=OSError)
     def handle(claim: Claim) -> Any:
         paid = claim.receive("paid", timeout=0)
-        with suppress(ValueError):
+        with suppress(brooq.StepFailed):
             claim.step("fail", lambda: calls.append("fail") or int("x"))  # type: ignore[func-returns-value]
         with suppress(TimeoutError):
             claim.receive("review", timeout=0)
@@ -181,7 +181,6 @@ def test_replay_keeps_errors_messages_timeouts_and_the_end_of_sleeps(session: Se
         pytest.param("gather", marks=pytest.mark.extended),
         pytest.param("after a step", marks=pytest.mark.extended),
         pytest.param("as a cause", marks=pytest.mark.extended),
-        pytest.param("long text", marks=pytest.mark.extended),
     ],
 )
 def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue, style: str) -> None:
@@ -191,6 +190,7 @@ def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue
     async def handle(claim: Claim) -> None:
         with suppress(TimeoutError):
             await claim.areceive("handled", timeout=0)
+        await claim.astep("next", int)
         waits = [claim.areceive(name, timeout=0) for name in names]
         try:
             if style != "group":
@@ -200,8 +200,6 @@ def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue
                 await claim.astep("notify", int)
             if style == "as a cause":
                 raise RuntimeError("not approved") from error
-            if style == "long text":
-                raise RuntimeError("x" * 5_000) from error
             raise
         async with asyncio.TaskGroup() as group:
             for wait in waits:
@@ -210,4 +208,5 @@ def test_concurrent_fatal_waits_start_again(session: Session, queue: brooq.Queue
     job = Job("t")
     assert run_job(session, queue, job).outcome == "dead"
     brooq.replay(session, job.id)
-    assert [brooq.send(session, job.id, name) for name in ("handled", *names)] == [False, True, True]
+    assert not brooq.send(session, job.id, "handled")
+    assert [brooq.send(session, job.id, name) for name in names] == [style != "after a step"] * 2

@@ -29,7 +29,6 @@ def test_misuse_is_dead_at_once(session: Session, queue: brooq.Queue) -> None:
         "used twice": lambda claim: [claim.receive("m", timeout="1s") for _ in range(2)],
         "message name": lambda claim: claim.receive("", timeout="1s"),
         "has no unit": lambda claim: claim.receive("m", timeout=30),
-        "is negative": lambda claim: claim.receive("other", timeout=-HOUR),
         "claim.areceive": blocking,
         "transactional": lambda claim, session: claim.receive("m", timeout="1s"),
     }
@@ -98,7 +97,7 @@ def snooze() -> None:
 
 
 @pytest.mark.parametrize("end_attempt", [fail, snooze])
-def test_message_ends_no_delay_after_its_wait_began(
+def test_task_cannot_replace_a_wait_with_another_delay(
     session: Session, queue: brooq.Queue, end_attempt: Callable[[], None]
 ) -> None:
     @queue.handler("t", backoff=["1h"])
@@ -111,8 +110,6 @@ def test_message_ends_no_delay_after_its_wait_began(
     job = add(session, "t")
     drain(session, queue)
     brooq.send(session, job.id, "m")
-    assert outcomes(session, queue) == []
-    advance(session, "1h")
     assert outcomes(session, queue) == ["done"]
 
 

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
 from sqlalchemy_brooq.db.sql.dependencies import probe
-from sqlalchemy_brooq.worker.execution.steps import SAVE_WAIT
+from sqlalchemy_brooq.worker.execution.steprecords import SAVE_WAIT
 from tests.support.catalogs import run_sql
 from tests.support.graphs import resolve
 from tests.support.messages import send
