@@ -139,13 +139,12 @@ def _format_exception(error: BaseException, handler_code: object) -> str:
 
 
 def _skip_worker_frames(trace: TracebackType | None, handler_code: object) -> TracebackType | None:
-    """Return *trace* from the first application frame, or all of it if the handler was never reached."""
-    first, entry = None, trace
-    while entry is not None:
-        if first is None and entry.tb_frame.f_globals.get("__name__", "").partition(".")[0] != _PACKAGE:
-            first = entry
-        if entry.tb_frame.f_code is handler_code:
-            return first or entry
+    """Return *trace* from the first frame outside of this package; all of it if there is none, or no handler."""
+    entry = trace
+    while entry is not None and handler_code is not None:
+        frame = entry.tb_frame
+        if frame.f_code is handler_code or frame.f_globals.get("__name__", "").partition(".")[0] != _PACKAGE:
+            return entry
         entry = entry.tb_next
     return trace
 

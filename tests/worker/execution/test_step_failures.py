@@ -123,6 +123,7 @@ def test_retry_is_hidden_from_the_task_but_not_from_middleware(
     assert (attempt.outcome, attempt.error, service.calls) == ("failed", "Declined: expired", {})
     assert (seen, error.__context__) == ([error], context)
     assert "in charge" in str(attempt.trace)
+    assert "runner.py" not in str(attempt.trace)
     assert [record.exc_info[1] for record in caplog.records if record.exc_info] == [error]
 
 
