@@ -170,6 +170,7 @@ class _FakeSteps:
         """Return the exception that the task gets if the function of a step raises *error*."""
         options = HandlerOptions(max_attempts=self._claim.max_attempts).resolve(_CONFIG)
         if (text := retry.final_error(counted_attempts(self._claim), options, error)) is not None:
+            claim_state(self._claim).has_progressed = True  # so the next step has all its attempts
             return StepFailed(name, text)
         self.retried_error = error
         return Suspended(timedelta(0))

@@ -90,7 +90,7 @@ def close_predecessors() -> Executable:
 # Receiving
 
 
-def messages_and_waits(job_id: Any = JOB_ID) -> AnySelect:
+def messages_and_waits(job_id: Any) -> AnySelect:
     """Select (name, value, timed_out, created_at, expires_at) for each name with a message or a wait of a job.
 
     Without a message, only ``name`` and ``expires_at`` are set.
@@ -103,16 +103,15 @@ def messages_and_waits(job_id: Any = JOB_ID) -> AnySelect:
     return select(*columns).join_from(message, wait, message.c.name == wait.c.name, full=True)
 
 
-def load_messages() -> Executable:
-    """Select (name, value, timed_out) of the `messages_and_waits` of the job ``job_id``. The value is JSON text."""
-    row = messages_and_waits().subquery().c
-    return select(row.name, cast(row.value, Text).label("value"), row.timed_out)
+def load_messages(*, by_name: bool = False) -> Executable:
+    """Select (name, value, timed_out) of the messages and timeouts of the job ``job_id``. The value is JSON text.
 
-
-def load_message() -> Executable:
-    """Like `load_messages`, for only the message ``message`` or its timeout."""
+    Args:
+        by_name: Whether to select only the one with the name ``message``.
+    """
     columns = MESSAGE.c.name, cast(MESSAGE.c.value, Text).label("value"), MESSAGE.c.timed_out
-    return select(*columns).where(MESSAGE.c.job_id == JOB_ID, MESSAGE.c.name == _NAME)
+    messages = select(*columns).where(MESSAGE.c.job_id == JOB_ID)
+    return messages.where(MESSAGE.c.name == _NAME) if by_name else messages
 
 
 @cache

@@ -41,7 +41,6 @@ from sqlalchemy_brooq.db.sql.common import (
     job_column,
     json_object,
     materialized,
-    state_literal,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
 from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED
@@ -56,7 +55,6 @@ from sqlalchemy_brooq.states import (
     REPLAY_KEY_PREFIX,
     TERMINAL,
     UNSUCCESSFUL,
-    JobState,
 )
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
@@ -161,8 +159,8 @@ def _with_copied_progress(new_jobs: AnySelect) -> Executable:
 def _is_repeated(table: Table, is_failure: ColumnElement[bool]) -> ColumnElement[bool]:
     """Match the failed steps or timed-out waits that a replay tries again: see `ENDED_BY_STEP` and `HANDLED`.
 
-    Version 0.3.0 wrote neither key. Its failures count as handled if a step was stored after them, and its timeouts
-    may have ended any job that is dead.
+    Version 0.3.0 wrote neither key. Its failures count as handled if a step was stored after them, and a timeout
+    has ended its job if that is the job's last error.
     """
     handled = func.jsonb_extract_path(table.c.value, HANDLED, type_=JSONB)
     later = STEP.alias("later")
@@ -171,5 +169,5 @@ def _is_repeated(table: Table, is_failure: ColumnElement[bool]) -> ColumnElement
     is_unhandled = case((handled.is_(None), ~has_later_step), else_=cast(handled, Text) == "false")
     ended_by_step = func.jsonb_extract_path(job_column("meta", table.c.job_id), ENDED_BY_STEP).is_not(None)
     if table is MESSAGE:
-        ended_by_step |= handled.is_(None) & (job_column("state", table.c.job_id) == state_literal(JobState.DEAD))
+        ended_by_step |= handled.is_(None) & job_column("last_error", table.c.job_id).contains(TimeoutError.__name__)
     return case((is_failure, ended_by_step & is_unhandled))

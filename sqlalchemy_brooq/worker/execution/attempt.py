@@ -226,6 +226,11 @@ class Attempt:
         """Forget the handler's task, so that interruptions no longer cancel it. This also avoids a reference cycle."""
         self._task = None
 
+    def cancel_task_later(self, seconds: float) -> None:
+        """Cancel the handler's task if it is still running after *seconds*, unless it is the calling task."""
+        if (task := self._task) is not None and task is not asyncio.current_task():
+            task.get_loop().call_later(seconds, task.cancel)
+
     def _cancel_task(self) -> None:
         def cancel(task: asyncio.Task[None]) -> None:
             # This runs in the loop, so the handler cannot finish between the check and the cancellation.

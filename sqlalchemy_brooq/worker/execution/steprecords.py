@@ -24,7 +24,7 @@ from sqlalchemy_brooq.db.errors import is_transient
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED, RECEIVED_PREFIX, load_steps, save_step, update_held
-from sqlalchemy_brooq.errors import LeaseLost, ResultUnavailable, mark_misuse
+from sqlalchemy_brooq.errors import LeaseLost, ResultUnavailable, StepFailed, mark_misuse, message_timeout
 from sqlalchemy_brooq.models import read_predecessors
 from sqlalchemy_brooq.states import JobState, Parent
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
@@ -36,7 +36,7 @@ SAVE_STEP: Final = save_step(is_progress=True)
 SAVE_STEP_AFTER_FAILURES: Final = save_step(is_progress=True, marks_handled=True)
 SAVE_SLEEP: Final = save_step(is_progress=False)
 LOAD_MESSAGES: Final = messages_sql.load_messages()
-LOAD_MESSAGE: Final = messages_sql.load_message()
+LOAD_MESSAGE: Final = messages_sql.load_messages(by_name=True)
 ADOPT_MESSAGES: Final = messages_sql.adopt_inherited()
 SAVE_WAIT: Final = messages_sql.save_wait()
 SAVE_TIMEOUT: Final = messages_sql.save_timeout()
@@ -52,15 +52,6 @@ class StepKey(NamedTuple):
 
     kind: Literal["step", "message"]
     name: str
-
-
-class StepRecord(NamedTuple):
-    """How a step or a wait has ended. A wait that has timed out has neither a value nor an error."""
-
-    value: str | None = None
-    """The result of the step, or the message, as JSON text."""
-    error: str | None = None
-    """The final failure of the step, in the form of ``last_error``."""
 
 
 class StepRecords:
@@ -96,13 +87,13 @@ class StepRecords:
         """Implement `Claim.parents`."""
         return [_to_parent(row) for row in self._read(dependencies_sql.parents())]
 
-    def find_step(self, name: str) -> StepRecord | None:
-        """Return the result or the failure that an earlier attempt has stored for a step."""
+    def find_step(self, name: str) -> str | StepFailed | None:
+        """Return the result as JSON text, or the failure, that an earlier attempt has stored for a step."""
         rows = self._load_steps()
         if name in rows:
-            return StepRecord(rows[name].value)
+            return str(rows[name].value)
         failure = rows.get(ERROR_PREFIX + name)
-        return None if failure is None else StepRecord(error=json.loads(json.loads(failure.value)["error"]))
+        return None if failure is None else StepFailed(name, json.loads(json.loads(failure.value)["error"]))
 
     def save_result(self, name: str, value: str, handled: Collection[StepKey] = ()) -> str:
         """Store the JSON text *value* as progress, and return the text that later attempts will read.
@@ -112,22 +103,22 @@ class StepRecords:
             value: The row's value.
             handled: The failed steps and timed-out waits that the task has gone on from. A replay keeps them.
         """
-        statement, parameters = SAVE_STEP, {}
-        if handled:
-            statement = SAVE_STEP_AFTER_FAILURES
-            parameters["failures"] = [ERROR_PREFIX + key.name for key in handled if key.kind == "step"]
-            parameters["timeouts"] = [key.name for key in handled if key.kind == "message"]
-        row = self._save(self._store.execute, statement, step=name, json=value, **parameters)
+        failures = [ERROR_PREFIX + key.name for key in handled if key.kind == "step"]
+        timeouts = [key.name for key in handled if key.kind == "message"]
+        marks = {"failures": failures, "timeouts": timeouts} if handled else {}
+        statement = SAVE_STEP_AFTER_FAILURES if handled else SAVE_STEP
+        row = self._save(self._store.execute, statement, step=name, json=value, **marks)
         self.now = row.now
         self.unhandled.difference_update(handled)
         self.attempt.progressed_at = time.monotonic()
         claim_state(self._claim).has_progressed = True
         return str(row.value)
 
-    def save_failure(self, name: str, error: str, handled: Collection[StepKey]) -> None:
-        """Like `save_result`, for the final failure of a step."""
+    def save_failure(self, name: str, error: str, handled: Collection[StepKey]) -> StepFailed:
+        """Like `save_result`, for the final failure of a step. Return the exception that the task gets for it."""
         # JSON within a string is ASCII, so the database accepts it whatever its encoding is.
         self.save_result(ERROR_PREFIX + name, json.dumps({"error": json.dumps(error), HANDLED: False}), handled)
+        return StepFailed(name, error)
 
     def sleep(self, name: str, duration: DurationLike) -> datetime | None:
         """Start a sleep unless it has begun earlier. Return when it ends, or ``None`` if it is over."""
@@ -139,17 +130,17 @@ class StepRecords:
         self.now = row.now
         return _end_of_sleep(row)
 
-    def receive(self, name: str, duration: DurationLike) -> StepRecord | datetime:
-        """Return a message or its timeout, or else the time until which the job has to wait for the message."""
+    def receive(self, name: str, duration: DurationLike) -> str | TimeoutError | datetime:
+        """Return a message as JSON text, its ``TimeoutError``, or else the time until which the job has to wait."""
         if (received := self._load_steps().get(RECEIVED_PREFIX + name)) is not None:
-            return StepRecord(received.value)
+            return str(received.value)
         timeout = parse_wait(duration)
-        message = self._load_messages().get(name)
-        if not _is_decided(message):
-            message = self._wait_for_message(name, timeout)
+        message = self._load_messages().get(name) or self._wait_for_message(name, timeout)
         if isinstance(message, datetime):
             return message
-        return StepRecord(None if message.timed_out else self.save_result(RECEIVED_PREFIX + name, message.value))
+        if message.timed_out:
+            return message_timeout(name)
+        return self.save_result(RECEIVED_PREFIX + name, message.value)
 
     def save_wait(self, name: str, timeout: timedelta) -> timedelta:
         """Start the wait for a message unless it has begun earlier, and return how much of it remains."""
@@ -200,7 +191,7 @@ class StepRecords:
         return self._steps
 
     def _load_messages(self) -> dict[str, Any]:
-        """Return the job's messages and waits by name, as of the first call."""
+        """Return the job's messages and timeouts by name, as of the first call."""
         with self._load_lock:
             if self._messages is None:
                 self._messages = {row.name: row for row in self._read(LOAD_MESSAGES)}
@@ -280,11 +271,6 @@ def _to_parent(row: Any) -> Parent:
     if row.result_dropped:
         return _ParentWithoutResult(row.id, row.topic, JobState(row.state), ResultUnavailable(row.id), row.last_error)
     return Parent(row.id, row.topic, JobState(row.state), row.result, row.last_error)
-
-
-def _is_decided(row: Any) -> bool:
-    """Return whether a row of `LOAD_MESSAGES` is a message or a timeout, and not only a wait."""
-    return row is not None and row.timed_out is not None
 
 
 def _end_of_sleep(row: Any) -> datetime:

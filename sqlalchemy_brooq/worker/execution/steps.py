@@ -25,7 +25,6 @@ from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, format_error, sqlstate
 from sqlalchemy_brooq.errors import (
     CancelJob,
-    Interruption,
     LifecycleError,
     PayloadError,
     Shutdown,
@@ -36,7 +35,6 @@ from sqlalchemy_brooq.errors import (
     find_misuse,
     has_stored_failure,
     mark_misuse,
-    message_timeout,
 )
 from sqlalchemy_brooq.models import validate_name
 from sqlalchemy_brooq.payload import StepCodec
@@ -47,7 +45,7 @@ from sqlalchemy_brooq.util.signatures import result_annotation
 from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
-from sqlalchemy_brooq.worker.execution.steprecords import StepKey, StepRecord, StepRecords
+from sqlalchemy_brooq.worker.execution.steprecords import StepKey, StepRecords
 
 RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 
@@ -55,13 +53,16 @@ _POLL_INTERVAL: Final = 0.02
 """Seconds between checks whether the concurrent steps of a handler have finished."""
 _PROPAGATION_TURNS: Final = 20
 """Iterations of the event loop in which an exception gets from a step to the handler, through nested asyncio tasks."""
+_UNWIND_TIMEOUT: Final = 5.0
+"""Seconds that an async handler has to end, after another asyncio task has got the exception that ends the attempt."""
 _enclosing_steps: Final[ContextVar[tuple[StepKey, ...]]] = ContextVar("brooq_steps", default=())
+_branch_failures: Final[ContextVar[frozenset[StepKey]]] = ContextVar("brooq_failures", default=frozenset())
 
 
 class _Reason(IntEnum):
     """Why a step ends the attempt. If concurrent steps have different reasons, the first in this list wins."""
 
-    MISTAKE = auto()
+    MISUSE = auto()
     CANCEL = auto()
     RETRY = auto()
     INTERRUPTION = auto()
@@ -83,6 +84,11 @@ class _Call(NamedTuple):
     attempts: int
     """The `counted_attempts`, which a concurrent step may renew later."""
     earlier_failures: frozenset[StepKey]
+
+
+class _Running(NamedTuple):
+    enclosing: tuple[StepKey, ...]
+    task: asyncio.Task[Any] | None
 
 
 class AttemptSteps:
@@ -113,7 +119,7 @@ class AttemptSteps:
         self._run_function = run_function
         self._used: set[StepKey] = set()
         self._activity = 0  # grows whenever the task calls a step, a sleep or a wait
-        self._running: dict[StepKey, asyncio.Task[Any] | None] = {}  # only those that can still store something
+        self._running: dict[StepKey, _Running] = {}  # only those that can still store something
         self._in_threads: set[StepKey] = set()  # the steps of an async handler whose sync function is running
         self._waiting: list[tuple[StepKey, ...]] = []  # the enclosing steps of each pending async sleep or wait
         self._deadlines: dict[StepKey, datetime] = {}  # when each unfinished sleep or wait ends
@@ -139,7 +145,7 @@ class AttemptSteps:
             else:
                 self._check_shutdown()
                 outcome = self._prepare_save(call, *_catch(function))()
-        return self._return_or_raise(key, *outcome)
+        return self._return_or_raise(key, outcome)
 
     async def astep(self, name: str, function: Callable[[], Any]) -> Any:
         """Implement `Claim.astep`."""
@@ -156,9 +162,9 @@ class AttemptSteps:
                 outcome = await self._run_blocking(self._prepare_save(call, *await self._acatch(call)))
             else:
                 outcome = self._restore(call, record)
-                if record.error is not None:
+                if isinstance(record, StepFailed):
                     await self._yield_to_other_branches()  # the other steps of a gather do not come after this one
-        return self._return_or_raise(key, *outcome)
+        return self._return_or_raise(key, outcome)
 
     def sleep(self, name: str, duration: DurationLike) -> None:
         """Implement `Claim.sleep`."""
@@ -178,7 +184,7 @@ class AttemptSteps:
         with self._enter("message", name, sync_method="receive") as key:
             if isinstance(message := self.records.receive(key.name, duration), datetime):
                 self._suspend(key, message)
-        return self._return_message(key, message)
+        return self._return_or_raise(key, self.records.decode(message) if isinstance(message, str) else message)
 
     async def areceive(self, name: str, duration: DurationLike) -> Any:
         """Implement `Claim.areceive`."""
@@ -186,7 +192,7 @@ class AttemptSteps:
             message = await self._run_blocking(partial(self.records.receive, key.name, duration))
             if isinstance(message, datetime):
                 await self._suspend_when_idle(key, message, partial(self.records.save_wait, key.name, timedelta(0)))
-        return self._return_message(key, message)
+        return self._return_or_raise(key, self.records.decode(message) if isinstance(message, str) else message)
 
     def finish(self, error: BaseException | None) -> BaseException | None:
         """Wait for the steps that a sync handler has left running in other threads, and return `take_ending`.
@@ -203,7 +209,7 @@ class AttemptSteps:
         """Like `finish`, for an async handler."""
         self._note_end_of_task(error)
         await _wait_while(lambda: self._has_active_steps() and not self._claim.interrupted)
-        for task in filter(None, self._running.copy().values()):
+        for task in filter(None, [step.task for step in self._running.copy().values()]):
             task.cancel()  # an interruption has canceled only the handler's own task
         # Another worker would start these functions at once, while they are still running here.
         await _wait_while(lambda: bool(self._in_threads) and isinstance(self._claim.cause, Shutdown))
@@ -212,15 +218,15 @@ class AttemptSteps:
     def take_ending(self) -> BaseException | None:
         """Return the error with which the steps have ended the attempt, and report the errors that it hides."""
         endings, self._endings = sorted(self._endings, key=lambda ending: ending.reason), []
-        is_final = bool(endings) and (not self._has_task_decided or endings[0].reason is _Reason.MISTAKE)
+        ends_attempt = bool(endings) and (not self._has_task_decided or endings[0].reason is _Reason.MISUSE)
         self._has_task_decided = True
-        for reason, error, name in endings[1:] if is_final else endings:
+        for reason, error, name in endings[1:] if ends_attempt else endings:
             if reason is _Reason.RETRY and find_exception(error, Signal) is None:
                 self._tracker.reporter.step_raised(self._claim, name, error)
-        if not is_final:
+        if not ends_attempt:
             return None
         reason, error, _ = endings[0]
-        if isinstance(error, Interruption) and not self._claim.interrupted:
+        if isinstance(error, Shutdown):
             claim_state(self._claim).interrupt(error)  # not earlier, so that the running steps could finish
         return self._suspension() if reason is _Reason.WAIT else error
 
@@ -234,13 +240,13 @@ class AttemptSteps:
         try:
             key = self._validate(kind, name, sync_method)
             self._activity += 1
-            self._running[key] = None if sync_method else asyncio.current_task()
+            self._running[key] = _Running(enclosing, None if sync_method else asyncio.current_task())
             _enclosing_steps.set((*enclosing, key))
             yield key
         except Exception as error:
             if find_misuse(error) is None:  # such as a statement that the database has rejected
                 self._end_attempt(_Ending(_Reason.RETRY, error, name))
-            self._record_ending(_Ending(_Reason.MISTAKE, error))
+            self._record_ending(_Ending(_Reason.MISUSE, error))
             raise
         finally:
             if key is not None:
@@ -249,13 +255,18 @@ class AttemptSteps:
 
     @asynccontextmanager
     async def _aenter(self, kind: Literal["step", "message"], name: str) -> AsyncIterator[StepKey]:
-        """Like `_enter`. After an ending, wait for the other steps, because a ``TaskGroup`` would cancel them."""
+        """Like `_enter`. After an ending, wait for the steps beside this one, which a ``TaskGroup`` would cancel.
+
+        A nested step waits only within its enclosing step, because its branch may hold a semaphore that others need.
+        """
         try:
             with self._enter(kind, name) as key:
                 yield key
         except (Exception, Suspended, Shutdown, BaseExceptionGroup):
-            while self._endings and self._has_active_steps() and not self._claim.interrupted:  # noqa: ASYNC110
+            while self._endings and self._has_active_steps(_enclosing_steps.get()) and not self._claim.interrupted:  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_INTERVAL)
+            if self._endings and not (self._has_task_ended or self._has_active_steps()):
+                self.records.attempt.cancel_task_later(_UNWIND_TIMEOUT)  # it may be waiting, as in Queue.join()
             raise
 
     def _validate(self, kind: Literal["step", "message"], name: str, sync_method: str) -> StepKey:
@@ -316,10 +327,10 @@ class AttemptSteps:
         finally:
             self._in_threads.discard(call.key)
 
-    def _prepare_save(self, call: _Call, result: Any, error: Exception | None) -> Callable[[], tuple[Any, Any]]:
+    def _prepare_save(self, call: _Call, result: Any, error: Exception | None) -> Callable[[], Any]:
         """End the attempt if the step has to run again. Otherwise, return a blocking function that stores its outcome.
 
-        That function returns the step's result and its `StepFailed`, of which one is ``None``.
+        That function returns the step's result or its `StepFailed`.
         """
         name = call.key.name
         if call.key not in self._running:  # a nested step has ended the attempt, and the function has caught that
@@ -334,13 +345,9 @@ class AttemptSteps:
                 _Ending(_Reason.CANCEL if find_exception(error, CancelJob) else _Reason.RETRY, error, name)
             )
         self._tracker.reporter.step_raised(self._claim, name, error)
-        return partial(self._save_failure, call, text)
+        return lambda: self.records.save_failure(name, text, self._handled_by(call))
 
-    def _save_failure(self, call: _Call, text: str) -> tuple[None, StepFailed]:
-        self.records.save_failure(call.key.name, text, self._handled_by(call))
-        return None, StepFailed(call.key.name, text)
-
-    def _save_result(self, call: _Call, result: Any) -> tuple[Any, None]:
+    def _save_result(self, call: _Call, result: Any) -> Any:
         """Store the *result* of a step, and return what later attempts will get."""
         name = call.key.name
         if inspect.iscoroutine(result):
@@ -360,33 +367,34 @@ class AttemptSteps:
         value, problem = codec.load(stored)
         if problem := problem or codec.describe_change(result, value):
             self._tracker.reporter.step_changed(self._claim, name, call.function, problem)
-        return value, None
+        return value
 
     def _handled_by(self, call: _Call) -> frozenset[StepKey]:
-        """Return the failures that the task has gone on from with *call*, whose outcome is about to be stored."""
-        return frozenset() if self._has_task_failed else call.earlier_failures
+        """Return the failures that the task has gone on from with *call*, whose outcome is about to be stored.
 
-    def _restore(self, call: _Call, record: StepRecord) -> tuple[Any, StepFailed | None]:
-        if record.value is None:
-            return None, StepFailed(call.key.name, record.error or "")
-        value, problem = self._codec(call).load(record.value)
+        Once a failure has ended the task, only those of the step's own branch count. The step may be their refund,
+        while other branches have merely failed beside it.
+        """
+        return call.earlier_failures & _branch_failures.get() if self._has_task_failed else call.earlier_failures
+
+    def _restore(self, call: _Call, record: str | StepFailed) -> Any:
+        if isinstance(record, StepFailed):
+            return record
+        value, problem = self._codec(call).load(record)
         if problem:
             self._tracker.reporter.step_changed(self._claim, call.key.name, call.function, problem)
-        return value, None
+        return value
 
     def _codec(self, call: _Call) -> StepCodec:
         return StepCodec(result_annotation(call.function), self._encode, self.records.decode)
 
-    def _return_message(self, key: StepKey, message: StepRecord) -> Any:
-        if message.value is None:
-            return self._return_or_raise(key, None, message_timeout(key.name))
-        return self.records.decode(message.value)
-
-    def _return_or_raise(self, key: StepKey, value: Any, failure: Exception | None) -> Any:
-        if failure is None:
-            return value
+    def _return_or_raise(self, key: StepKey, outcome: Any) -> Any:
+        """Give the task the value of a step or a message, or raise the stored failure that takes its place."""
+        if not isinstance(outcome, StepFailed | TimeoutError):
+            return outcome
         self.records.unhandled.add(key)
-        raise failure
+        _branch_failures.set(_branch_failures.get() | {key})
+        raise outcome
 
     # Ending the attempt
 
@@ -438,9 +446,10 @@ class AttemptSteps:
         delay = max(min(deadlines.values()) - self.records.now, timedelta(0))
         return Suspended(delay, (key.name for key in deadlines if key.kind == "message"))
 
-    def _has_active_steps(self) -> bool:
-        """Return whether a step is running, other than those that are only waiting for the job to be suspended."""
-        return bool(set(self._running.copy()).difference(*self._waiting))
+    def _has_active_steps(self, within: tuple[StepKey, ...] = ()) -> bool:
+        """Return whether a step is running inside the steps *within*, and is not just waiting for the suspension."""
+        running = {key for key, step in self._running.copy().items() if step.enclosing[: len(within)] == within}
+        return bool(running.difference(*self._waiting))
 
 
 def open_attempt(claim: Claim) -> tuple[Attempt, StepRecords]:

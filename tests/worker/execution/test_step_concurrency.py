@@ -110,6 +110,65 @@ def test_concurrent_steps_of_the_last_attempt_all_fail_for_good(session: Session
     assert service.calls == {"a": 3, "b": 3}
 
 
+def test_refund_counts_although_another_branch_has_ended_the_task(session: Session, queue: brooq.Queue) -> None:
+    service = Service("ship 0", "ship 1", error=brooq.FailJob)
+
+    async def fulfil(number: int, both_refunding: asyncio.Barrier) -> None:
+        async def refund() -> None:
+            await both_refunding.wait()
+            await asyncio.sleep(0.2 * number)
+
+        try:
+            await service.astep(f"ship {number}")
+        except StepFailed:
+            await brooq.current_claim().astep(f"refund {number}", refund)
+            raise
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        barrier = asyncio.Barrier(2)
+        await asyncio.gather(fulfil(0, barrier), fulfil(1, barrier))
+
+    finish(session, queue, job := Job("t"))
+    service.failing.clear()
+    finish(session, queue, replay(session, job))
+
+    assert service.calls == {"ship 0": 1, "ship 1": 1}
+
+
+def test_failed_nested_step_frees_its_semaphore_for_other_steps(session: Session, queue: brooq.Queue) -> None:
+    service = Service("a")
+
+    async def outer(semaphore: asyncio.Semaphore, name: str) -> None:
+        async with asyncio.timeout(WAIT_TIMEOUT), semaphore:
+            await service.astep(name)
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        semaphore = asyncio.Semaphore()
+        await asyncio.gather(*(claim.astep(f"outer {name}", outer, semaphore, name) for name in "ab"))
+
+    assert run_job(session, queue, Job("t")).outcome == "failed"
+    assert service.calls == {"a": 1, "b": 1}
+
+
+def test_task_that_never_gets_the_exception_is_canceled(
+    session: Session, queue: brooq.Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.execution.steps._UNWIND_TIMEOUT", 0.05)
+    service = Service("a")
+
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        consumer = asyncio.gather(service.astep("a"), return_exceptions=True)
+        await asyncio.sleep(WAIT_TIMEOUT)  # like Queue.join()
+        service.call("timed out")
+        await consumer
+
+    assert run_job(session, queue, Job("t")).error == "Declined: expired"
+    assert service.calls == {"a": 1}
+
+
 def test_steps_in_threads_finish_before_a_retry(session: Session, queue: brooq.Queue) -> None:
     service = Service("a")
 
@@ -163,7 +222,7 @@ def test_concurrent_steps_and_waits_read_the_stored_rows_once(engine: Engine, qu
         eventually(all_settled(engine))
 
     assert sum(sql.startswith("SELECT brooq_step.name") for sql in statements) == 1
-    assert sum("FULL OUTER JOIN" in sql and "brooq_wait" in sql for sql in statements) == 1
+    assert sum(sql.startswith("SELECT brooq_message.name") and sql.count("%(") == 1 for sql in statements) == 1
 
 
 def test_unresolved_annotation_keeps_no_data_alive(session: Session, queue: brooq.Queue) -> None:
