@@ -167,7 +167,8 @@ def _is_repeated(table: Table, is_failure: ColumnElement[bool]) -> ColumnElement
     is_later = later.c.job_id == table.c.job_id, later.c.created_at >= table.c.created_at, later.c.name != table.c.name
     has_later_step = select(later.c.name).where(*is_later).limit(1).correlate(table).scalar_subquery().is_not(None)
     is_unhandled = case((handled.is_(None), ~has_later_step), else_=cast(handled, Text) == "false")
-    ended_by_step = func.jsonb_extract_path(job_column("meta", table.c.job_id), ENDED_BY_STEP).is_not(None)
+    meta = job_column("meta", table.c.job_id)
+    ended_by_step: ColumnElement[bool] = func.jsonb_extract_path(meta, ENDED_BY_STEP).is_not(None)
     if table is MESSAGE:
         ended_by_step |= handled.is_(None) & job_column("last_error", table.c.job_id).contains(TimeoutError.__name__)
     return case((is_failure, ended_by_step & is_unhandled))

@@ -181,7 +181,7 @@ def test_steps_in_threads_finish_before_a_retry(session: Session, queue: brooq.Q
         if claim.attempt > 1:
             claim.step("b", slow)
             return
-        pool.submit(contextvars.copy_context().run, claim.step, "b", slow)
+        pool.submit(contextvars.copy_context().run, lambda: claim.step("b", slow))
         eventually(lambda: service.calls)
         service.step("a")
 
