@@ -20,6 +20,7 @@ Copier = Callable[[Any], Any]
 ID = UUID(int=1)
 NOW = datetime(2030, 5, 17, tzinfo=UTC)
 ARGUMENTS: dict[type, tuple[Any, ...]] = {
+    brooq.StepFailed: ("ship", "Declined: expired"),
     brooq.ConfigError: (["first", "second"],),
     brooq.PayloadMismatch: ("first", "second"),
     brooq.JobNotFound: (ID,),
