@@ -88,6 +88,8 @@ def _next_entry(job: JobDetails) -> Entry:
         JobState.DEAD: "failed; a replay continues here",
         JobState.CANCELED: "canceled; a replay continues here",
     }
+    if any(step.error is not None for step in job.steps):
+        descriptions[JobState.DEAD] = "failed; a replay keeps each failed step that another step has followed"
     end = job.updated_at if job.state is JobState.FAILED else _now(job)
     return Entry("next", "Next step", descriptions[job.state], None, end, is_current=True)
 

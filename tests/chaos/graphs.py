@@ -20,6 +20,8 @@ ROLLBACK_RATE: Final = 0.2
 CANCEL_RATE: Final = 0.3
 
 _PARENTS: Final = "SELECT FROM brooq_dependency JOIN job AS parent ON parent.id = parent_id WHERE job_id = NEW.id"
+_IS_RETRY: Final = "OLD.waits_for IS NULL AND NEW.available_at < OLD.available_at"
+"""If an operator's retry began just before a job was released, it moves ``available_at`` back to that time."""
 VERDICT_DDL: Final = f"""
 CREATE TABLE verdict (job_id uuid NOT NULL, released boolean, early boolean, parent_failed boolean);
 CREATE FUNCTION log_verdict() RETURNS trigger LANGUAGE plpgsql AS
@@ -31,7 +33,8 @@ CREATE FUNCTION log_verdict() RETURNS trigger LANGUAGE plpgsql AS
         RETURN NEW;
     END $$;
 CREATE TRIGGER log_verdict BEFORE UPDATE OF available_at, last_error ON job FOR EACH ROW
-    WHEN (NEW.topic = '{GRAPH_TOPIC}' AND OLD.claimed_at IS NULL) EXECUTE FUNCTION log_verdict();
+    WHEN (NEW.topic = '{GRAPH_TOPIC}' AND OLD.claimed_at IS NULL AND NOT ({_IS_RETRY}))
+    EXECUTE FUNCTION log_verdict();
 """
 """Logs each release or cancellation by a resolver, with the state of the parents at that time."""
 GRAPH_VIOLATIONS: Final = {

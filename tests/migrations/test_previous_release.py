@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 RELEASES: Final = {"0.1.0": "972de40", "0.3.0": "676911de"}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
-import itertools, os, pathlib, signal, time
+import contextlib, itertools, os, pathlib, signal, time
 
 from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session
@@ -51,12 +51,11 @@ def record(claim, session):
 def stepped(claim):
     claim.step("first", lambda: 1)
     claim.sleep("nap", "10ms")
-    try:
-        claim.receive("nothing", timeout=0)
-    except TimeoutError:
-        claim.step("second", lambda: 2)
-    else:
-        raise AssertionError("a timeout was taken for a message")
+    if hasattr(claim, "receive"):  # not in 0.1.0
+        with contextlib.suppress(TimeoutError):
+            claim.receive("nothing", timeout=0)
+            raise AssertionError("a timeout was taken for a message")
+    claim.step("second", lambda: 2)
     if claim.attempt == 1:
         raise brooq.RetryLater("10ms")
     claim.chain(brooq.Job("follow"))

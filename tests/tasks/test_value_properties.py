@@ -155,19 +155,23 @@ def test_value_arrives_equal_or_is_rejected(engine: Engine, case: Case) -> None:
         arguments.append(value)
 
     def produce() -> Any:
-        claim = brooq.current_claim()
-        with suppress(brooq.PayloadError):
-            step_values.append(claim.step("step", lambda: case.value))
-        if claim.attempt == 1:
-            raise brooq.RetryLater("0s")
         return case.value
 
+    def store() -> None:
+        claim = brooq.current_claim()
+        step_values.append(claim.step("step", lambda: case.value))
+        raise brooq.RetryLater("0s")
+
     receive.__annotations__, produce.__annotations__ = {"value": case.annotation}, {"return": case.annotation}
-    receiver, producer = queue.task(receive), queue.task(produce).job()
+    receiver, producer, stepped = queue.task(receive), queue.task(produce).job(), queue.task(store).job()
     with Session(engine) as session:
         with suppress(brooq.PayloadError):
             assert run_job(session, queue, receiver.job(case.value)).outcome == "done"
-        assert [run_job(session, queue, producer).outcome for _ in range(2)] == ["failed", "done"]
+        if (first := run_job(session, queue, stepped)).outcome == "dead":
+            assert str(first.error).startswith("PayloadError")
+        else:
+            assert run_job(session, queue, stepped).outcome == "failed"
+        assert run_job(session, queue, producer).outcome == "done"
         results = [] if (producer.meta or {}).get("result_dropped") else [producer.result]
 
     assert (arguments and results) or not case.is_ordinary

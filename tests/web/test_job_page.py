@@ -89,4 +89,4 @@ def test_steps_end_where_the_job_stands(engine: Engine) -> None:
     assert "CardError" not in ApiClient(engine, masks=["errors"]).get_page(path)
 
     update_job(engine, STEPS_JOB_ID, state="dead", receiving=None)
-    assert step_rows(ApiClient(engine).get_page(path))[-1].startswith("Next step stopped here failed")
+    assert step_rows(ApiClient(engine).get_page(path))[-1].startswith("Next step stopped here failed; a replay keeps")
