@@ -337,8 +337,11 @@ class InterruptibleThread:
 
     def discard_pending(self) -> None:
         """Wait for a concurrent `throw`, and discard its exception if it was not raised yet."""
-        with self._lock:
-            ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, None)
+        # Replace it with an exception that is caught here. After clearing it with NULL, Python 3.11 would loop forever
+        # if a trace function is set, as by coverage.py or a debugger.
+        with self._lock, contextlib.suppress(InterruptedError):
+            while ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, ctypes.py_object(InterruptedError)):
+                pass
 
 
 class AttemptTracker:

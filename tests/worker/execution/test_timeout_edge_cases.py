@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import time
 from typing import Any
@@ -219,3 +220,13 @@ def test_interruption_is_not_caught_by_except_exception(engine: Engine, make_que
 
     eventually(all_settled(engine))
     assert job_row(engine, job_id)["last_error"].startswith("AttemptTimeout")
+
+
+def test_interrupt_raise_works_under_a_trace_function(engine: Engine, make_queue: MakeQueue) -> None:
+    """coverage.py and debuggers set one."""
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: sys.settrace(lambda *_: None), interrupt="raise")
+    add_jobs(engine, brooq.Job("t"))
+    queue.start()
+
+    eventually(all_settled(engine))
