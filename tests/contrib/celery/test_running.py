@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 import time
 from datetime import UTC, datetime
@@ -10,6 +11,7 @@ from typing import Any
 from uuid import uuid4
 
 import celery
+import pytest
 from celery import signals
 from celery.exceptions import (
     Ignore,
@@ -150,7 +152,10 @@ def spin() -> None:
         time.sleep(0.01)
 
 
-def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, connect: Any) -> None:
+@pytest.mark.parametrize("is_blocked", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, connect: Any, is_blocked: bool) -> None:
+    if is_blocked and sys.gettrace() and sys.version_info < (3, 12):
+        pytest.skip("in Python 3.11, traced threads stall while an exception is pending for a blocked thread")
     app = make_app(make_queue(engine, attempt_timeout="10ms", max_execution_timeout="10ms"))
     failures, release = connect(signals.task_failure), threading.Event()
 
@@ -167,14 +172,13 @@ def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, c
         release.wait(WAIT_TIMEOUT)
 
     soft = cleans_up.apply_async(queue="mail")
-    hard = app.task(spin, time_limit=0.1, acks_late=True).apply_async(queue="mail")
-    blocked = block.delay()
+    hard = block.delay() if is_blocked else app.task(spin, time_limit=0.1, acks_late=True).apply_async(queue="mail")
     with app.register_tasks():
-        eventually(lambda: soft.ready() and hard.ready() and blocked.ready())
+        eventually(lambda: soft.ready() and hard.ready())
         release.set()
 
     assert soft.result == "cleaned up"
-    assert [type(app.AsyncResult(each.id).result) for each in (hard, blocked)] == [TimeLimitExceeded] * 2
-    assert states(engine)[:3] == ["done", "dead", "dead"]
-    assert all(str(job.last_error).startswith("TimeLimitExceeded") for job in committed_jobs(engine)[1:3])
-    assert len(failures) == 2
+    assert type(app.AsyncResult(hard.id).result) is TimeLimitExceeded
+    assert states(engine)[:2] == ["done", "dead"]
+    assert str(committed_jobs(engine)[1].last_error).startswith("TimeLimitExceeded")
+    assert len(failures) == 1
