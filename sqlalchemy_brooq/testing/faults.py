@@ -14,7 +14,7 @@ from sqlalchemy_brooq.models.topics import TopicLike, topic_of
 from sqlalchemy_brooq.testing.worker import AttemptHook, InlineWorker
 from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from sqlalchemy_brooq.worker.execution.executor import SHUTDOWN_MESSAGE
-from sqlalchemy_brooq.worker.services.leases import time_out
+from sqlalchemy_brooq.worker.services.watchdog import time_out
 
 _active_faults: Final[ContextVar[tuple[Fault, ...]]] = ContextVar("brooq_testing_faults", default=())
 

@@ -42,7 +42,7 @@ from sqlalchemy_brooq.worker.service import (
 )
 from sqlalchemy_brooq.worker.services.autostop import AutoStop, RunOptions
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.services.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
+from sqlalchemy_brooq.worker.services.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper
 from sqlalchemy_brooq.worker.services.listener import Listener
 from sqlalchemy_brooq.worker.services.loopmonitor import LoopMonitor
 from sqlalchemy_brooq.worker.services.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
@@ -50,6 +50,7 @@ from sqlalchemy_brooq.worker.services.presence import Presence
 from sqlalchemy_brooq.worker.services.resolver import Resolver
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 from sqlalchemy_brooq.worker.services.slotmonitor import SlotMonitor
+from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 

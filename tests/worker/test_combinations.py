@@ -15,7 +15,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from sqlalchemy_brooq.admin.bulk import BulkResult, IdList, retry_jobs
-from sqlalchemy_brooq.worker.services.leases import Watchdog
+from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from tests.support.attempts import raiser
 from tests.support.catalogs import run_sql
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, transactions_on

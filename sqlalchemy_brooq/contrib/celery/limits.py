@@ -17,7 +17,7 @@ from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.errors import mark_misuse
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Deadline, InterruptibleThread
-from sqlalchemy_brooq.worker.services.leases import REACTION_TIME
+from sqlalchemy_brooq.worker.services.watchdog import REACTION_TIME
 
 _T = TypeVar("_T")
 

@@ -1,4 +1,4 @@
-"""The services that maintain leases and enforce timeouts: heartbeat, progress writer, reaper and watchdog."""
+"""The services that maintain the rows of claimed jobs: heartbeat, progress writer and reaper."""
 
 from __future__ import annotations
 
@@ -7,19 +7,12 @@ from collections.abc import Callable, Collection, Mapping
 from datetime import timedelta
 from typing import Final
 
-from sqlalchemy_brooq.claim import claim_state, counted_attempts
-from sqlalchemy_brooq.config import Config, format_timeout
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, MAX_RECONNECT_DELAY
-from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
+from sqlalchemy_brooq.claim import claim_state
+from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
-from sqlalchemy_brooq.util.durations import format_duration
-from sqlalchemy_brooq.util.platforms import require_native_threads
-from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.execution.events import EventReporter
-from sqlalchemy_brooq.worker.execution.executor import Executor
-from sqlalchemy_brooq.worker.service import BatchSize, Service, WorkerConnections
-from sqlalchemy_brooq.worker.services.autostop import AutoStop
+from sqlalchemy_brooq.worker.service import BatchSize, Service
 from sqlalchemy_brooq.worker.store import JobStore
 
 RENEWALS_PER_LEASE: Final = 3
@@ -29,20 +22,6 @@ REAP_BATCH_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
 REAP_DELAY_AFTER_OUTAGE: Final = 1.5 * MAX_RECONNECT_DELAY
 """Seconds that the reaper waits after an outage, so that all workers can first write their delayed outcomes."""
-WATCHDOG_BUSY_INTERVAL: Final = 0.05
-"""The longest time between two checks while handlers are running, in seconds."""
-WATCHDOG_MIN_INTERVAL: Final = 0.005
-"""The shortest time between two checks, in seconds. A timeout may fire this much late."""
-TRANSACTION_CHECK_INTERVAL: Final = 1.0
-"""Seconds between checks whether a handler's long transaction can still commit.
-
-A handler whose transaction cannot commit has the same time to end it, before its connection is aborted.
-"""
-REACTION_TIME: Final = 0.5
-"""Seconds that an interrupted handler has to stop before its process is killed.
-
-This matters if ``max_execution_timeout`` is equal or close to ``attempt_timeout``.
-"""
 
 
 class Heartbeat(Service):
@@ -188,143 +167,3 @@ class Reaper(Service):
         """
         self._had_outage = True
         self._batch_size.reduce()
-
-
-class Watchdog(Service):
-    """Enforces the deadlines of attempts, leases and statements, and detects hung handlers.
-
-    It relies only on the monotonic clock, so an unresponsive database cannot block it.
-
-    Args:
-        tracker: The attempts that hold a lease.
-        executor: The attempts that occupy a slot or wait for one.
-        connections: The worker's private connections.
-        config: The queue's settings.
-        handlers: The handlers by topic.
-        autostop: Kills the process, if time limits are hard.
-        check_leases: Has the heartbeat look for lost leases.
-    """
-
-    name = "watchdog"
-    period = 0.5
-
-    def __init__(
-        self,
-        tracker: AttemptTracker,
-        executor: Executor,
-        connections: WorkerConnections,
-        config: Config,
-        handlers: Mapping[str, Handler],
-        autostop: AutoStop,
-        check_leases: Callable[[], None],
-    ) -> None:
-        super().__init__()
-        self._check_leases = check_leases
-        self._check_leases_at = 0.0
-        self._autostop = autostop
-        self._tracker = tracker
-        self._executor = executor
-        self._connections = connections
-        self._grace = config.watchdog_grace.total_seconds()
-        self._lease = config.lease.total_seconds()
-        # Starting a job does not wake the watchdog, so it must never sleep through a whole timeout.
-        timeouts = [handler.options.attempt_timeout.total_seconds() for handler in handlers.values()]
-        self._max_delay = min(self.period, self._lease, *timeouts)
-
-    def run_once(self) -> float:
-        """Check all deadlines, and sleep no longer than until the next timeout."""
-        now = time.monotonic()
-        for connection in self._connections:
-            connection.expire(now)
-        for attempt in self._tracker.all():
-            if now >= attempt.lease_end and attempt.stage is not Stage.SETTLING:
-                self._tracker.on_lease_lost(attempt)
-            elif now >= attempt.start_by and attempt.conclude_if_waiting():
-                self._tracker.settle(attempt, JOB_EXPIRED)
-            elif attempt.awaits_database:  # a chain may be committing without a slot
-                attempt.abort_if_stalled(self._lease)
-        self._executor.return_overdue(now)
-        running = self._executor.started()
-        delay = self._max_delay
-        if running or len(self._tracker):
-            delay = min(delay, WATCHDOG_BUSY_INTERVAL)
-        for attempt in running:
-            if attempt.awaits_database:  # the attempt is settling in its own transaction
-                attempt.abort_if_stalled(self._lease)
-            else:
-                elapsed = now - max(attempt.started_at, attempt.progressed_at)
-                delay = min(delay, self._check_timeouts(attempt, elapsed))
-                self._check_transaction(attempt, now)
-                self._check_hung(attempt, now)
-        require_native_threads(LifecycleError)  # a handler may import a module that monkey-patches threading
-        return max(delay, WATCHDOG_MIN_INTERVAL)
-
-    def _check_timeouts(self, attempt: Attempt, elapsed: float) -> float:
-        """Enforce the timeouts of *attempt*, and return the seconds until the next one."""
-        options = attempt.handler.options
-        if (deadline := attempt.deadline) and time.monotonic() >= deadline.at:
-            self._give_up(attempt, MaxExecutionExceeded(str(deadline.error)), deadline.error)
-        if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
-            return remaining
-        if attempt.connecting:
-            # Allow at least CONNECT_TIMEOUT, or a handler with a very short attempt_timeout might never start.
-            if elapsed >= CONNECT_TIMEOUT:
-                self._time_out_connecting(attempt, elapsed)
-            return self.period
-        if attempt.interrupted_at is None:
-            time_out(attempt, self._tracker.reporter)
-        if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
-            return remaining
-        ignored_for = -remaining if attempt.interrupted_at is None else time.monotonic() - attempt.interrupted_at
-        if self._autostop.hard_limits and ignored_for < REACTION_TIME:
-            return self.period
-        limit = format_duration(options.max_execution_timeout)
-        cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-        self._give_up(attempt, cause, cause)
-        return self.period
-
-    def _give_up(self, attempt: Attempt, cause: MaxExecutionExceeded, error: BaseException) -> None:
-        gave_up = attempt.give_up(cause)
-        self._autostop.kill(attempt)
-        if gave_up:
-            attempt.disconnect()  # the retry may need the locks of this attempt's transaction
-            self._tracker.fail(attempt, error, self._autostop.time_to_kill())
-
-    def _check_transaction(self, attempt: Attempt, now: float) -> None:
-        """End a transaction that can no longer commit, because the application may be waiting for its locks."""
-        if not attempt.uses_connection:
-            return
-        if attempt.given_up:
-            if attempt.interrupted_at is not None and now - attempt.interrupted_at >= TRANSACTION_CHECK_INTERVAL:
-                attempt.disconnect()
-        elif now >= max(attempt.started_at + TRANSACTION_CHECK_INTERVAL, self._check_leases_at):
-            # The worker is not notified if plain SQL changes the job. If it only polls, it is not notified of a cancel.
-            self._check_leases_at = now + TRANSACTION_CHECK_INTERVAL
-            self._check_leases()
-
-    def _time_out_connecting(self, attempt: Attempt, elapsed: float) -> None:
-        claim, options = attempt.claim, attempt.handler.options
-        cause = AttemptTimeout(f"the handler got no database connection in {elapsed:.0f} s; is the pool large enough?")
-        if attempt.give_up_if_connecting(cause):
-            self._tracker.settle(attempt, retry.preserved(counted_attempts(claim), options, cause))
-
-    def _check_hung(self, attempt: Attempt, now: float) -> None:
-        if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:
-            return
-        # The handler may be waiting for a dead server. Disconnecting is safe: its writes are rolled back anyway.
-        has_disconnected = attempt.given_up and attempt.disconnect()
-        if not has_disconnected and not attempt.hung:
-            attempt.hung = True
-            self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.given_up)
-        # If the interruption came from a lease that ran out during an outage, the job was not canceled. Its handler
-        # may then run until its max_execution_timeout.
-        if attempt.hung and attempt.given_up and attempt.interrupted_at < attempt.lease_end:
-            self._autostop.kill(attempt)
-
-
-def time_out(attempt: Attempt, reporter: EventReporter) -> None:
-    """Interrupt and report an attempt that has exceeded its ``attempt_timeout``."""
-    limit = format_timeout(attempt.handler.options.attempt_timeout)
-    cause = AttemptTimeout(f"the attempt exceeded its attempt_timeout of {limit}")
-    if attempt.interrupt(cause):
-        reporter.timed_out(attempt.claim, attempt.handler.function, cause)

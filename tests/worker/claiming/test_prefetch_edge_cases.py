@@ -9,7 +9,8 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.services.leases import Heartbeat, Reaper, Watchdog
+from sqlalchemy_brooq.worker.services.leases import Heartbeat, Reaper
+from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from tests.support.prefetching import QUICK_JOBS, SLOTS, add_blocking_jobs, create_worker, waiting_jobs
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements

@@ -23,7 +23,8 @@ from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.services.leases import Heartbeat, Watchdog
+from sqlalchemy_brooq.worker.services.leases import Heartbeat
+from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import START, Backlog, DispatchResult, JobStore, ReapedJob, SearchResult
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.handlers import BlockingHandler
