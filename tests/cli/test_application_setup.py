@@ -13,7 +13,6 @@ from sqlalchemy import Engine
 
 from tests.support.cli_app import insert_job, wait_for_result, write_app
 from tests.support.commands import RunningWorker, render_url
-from tests.support.processes import is_alive
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
@@ -43,7 +42,7 @@ def wait():
 
 @queue.task
 def identify():
-    return [os.getpid(), globals().get("VERSION")]
+    return os.getpid()
 """
 CONSOLE = {"version": 1, "handlers": {"console": {"class": "logging.StreamHandler"}}}
 USE_CONSOLE = {"handlers": ["console"], "level": "INFO"}
@@ -54,12 +53,9 @@ LOGGING = {
     "null": {"version": 1, "handlers": {"null": {"class": "logging.NullHandler"}}, "root": {"handlers": ["null"]}},
 }
 SLOW_IMPORT = """
-VERSION = 1
-time.sleep(2)
-while os.path.exists("hold"):
-    time.sleep(0.02)
-with open("loaded", "a") as file:
+with open("loading", "a") as file:
     print(os.getpid(), file=file)
+time.sleep(2)
 """
 
 
@@ -108,36 +104,18 @@ def test_forwarded_signal_keeps_the_grace_period(engine: Engine, tmp_path: Path,
 
 
 def run_job(engine: Engine) -> Any:
-    """Return the process ID and the version of the code that ran a new job."""
+    """Return the ID of the process that ran a new job."""
     return wait_for_result(engine, insert_job(engine, "identify"))
 
 
-def wait_until_loaded(directory: Path, count: int) -> list[int]:
-    path = directory / "loaded"
-    eventually(lambda: path.exists() and len(path.read_text().split()) >= count, timeout=40)
-    return list(map(int, path.read_text().split()))
-
-
-def test_replacement_is_loaded_in_advance(engine: Engine, tmp_path: Path) -> None:
+def test_slow_application_is_loaded_again_only_at_the_limit(engine: Engine, tmp_path: Path) -> None:
     write_app(tmp_path, QUEUE + SLOW_IMPORT)
 
-    with start(engine, tmp_path, "--max-memory=1MB") as worker:
-        first, standby = wait_until_loaded(tmp_path, 2)
-        (tmp_path / "hold").touch()
-
-        assert [run_job(engine)[0], run_job(engine)[0]] == [first, standby]
+    with start(engine, tmp_path, "--max-jobs=2") as worker:
+        first = run_job(engine)
+        time.sleep(3)  # time for another process to begin loading
+        assert (tmp_path / "loading").read_text().split() == [str(first)]
+        assert run_job(engine) == first
+        assert run_job(engine) != first
         assert worker.end(timeout=WAIT_TIMEOUT) == 0
     assert "ERROR" not in worker.err
-
-
-def test_rolling_restart_replaces_the_standby_process(engine: Engine, tmp_path: Path) -> None:
-    write_app(tmp_path, QUEUE + SLOW_IMPORT)
-
-    with start(engine, tmp_path, "--max-jobs=1") as worker:
-        old = wait_until_loaded(tmp_path, 2)
-        write_app(tmp_path, QUEUE + SLOW_IMPORT.replace("VERSION = 1", "VERSION = 2"))
-        worker.process.send_signal(signal.SIGHUP)
-        eventually(lambda: not any(map(is_alive, old)))
-
-        assert [run_job(engine)[1], run_job(engine)[1]] == [2, 2]
-        assert worker.end(timeout=WAIT_TIMEOUT) == 0

@@ -27,9 +27,6 @@ from sqlalchemy_brooq.worker.worker import StopReport
 
 log = logging.getLogger("sqlalchemy_brooq.worker")
 
-SLOW_LOAD: Final = 1.5
-"""Seconds to load the application above which a standby process is worth its memory."""
-
 _METRICS_INTERVAL: Final = 1.0
 _MAX_METRICS_LOAD: Final = 0.02
 """Fraction of time that pushing metrics may take. With very many series, the interval grows accordingly."""
@@ -58,9 +55,6 @@ class SupervisedWorker:
         self._signals = StopSignals(once=True, exiting=True)
         self._is_first = True
         self._must_die = False
-        self._is_slow_to_load = False
-        self._has_standby = False
-        self._standby_loaded = threading.Event()
         self._group: QueueGroup | None = None
         self._exited_workers: Sequence[str] = ()
         self._may_start = threading.Event()
@@ -73,10 +67,8 @@ class SupervisedWorker:
     @contextmanager
     def loading(self) -> Iterator[None]:
         """Tell the supervisor if the block fails in a way that editing the application can fix."""
-        start = time.monotonic()
         try:
             yield
-            self._is_slow_to_load = time.monotonic() - start > SLOW_LOAD
         except (ApplicationError, ConfigError):
             self._channel.send("broken")
             raise
@@ -94,23 +86,14 @@ class SupervisedWorker:
             "table_metrics": lambda: serialize_metrics(group.metrics.collect_sampled()),
         }
         lease = max(queue.config.lease for queue in group.queues).total_seconds()
-        standby = self._is_slow_to_load and bool(options.max_jobs or options.max_memory)
         self._channel.send(
-            "settings",
-            listen=config.listen,
-            token=config.api_token,
-            grace=self._shutdown_grace,
-            lease=lease,
-            standby=standby,
+            "settings", listen=config.listen, token=config.api_token, grace=self._shutdown_grace, lease=lease
         )
         threading.Thread(target=self._send_alive, args=[lease], name="brooq-alive", daemon=True).start()
         self._may_start.wait()
-        schedules = self._is_first or not options.burst
-        if self._has_standby and options.max_jobs != 1:  # a limit of one is meant to isolate jobs, so it stays exact
-            options = replace(options, is_replaceable=self._standby_loaded.is_set)
         options = replace(
             options,
-            schedules=schedules,
+            schedules=self._is_first or not options.burst,
             on_drained=self._channel.send,
             killer=ProcessKiller(self._shutdown_grace, self._kill),
             on_created=lambda name: self._channel.send("worker", name=name),
@@ -154,11 +137,8 @@ class SupervisedWorker:
             match message:
                 case {"type": "start"}:
                     self._is_first = message.get("first", True)
-                    self._has_standby = message.get("standby", False)
                     self._exited_workers = message.get("exited", ())
                     self._may_start.set()
-                case {"type": "standby"}:
-                    self._standby_loaded.set()
                 case {"type": "exited", "workers": names}:
                     self._on_exited(names)
                 case {"type": "force_stop"}:

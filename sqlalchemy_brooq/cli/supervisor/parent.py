@@ -22,7 +22,7 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, STANDBY_INDEX, Message, Replica, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize
@@ -70,10 +70,6 @@ class Supervisor:
         # Rolling restart: the replicas that are left, and the new process that is starting.
         self._restart_queue: deque[Replica] = deque()
         self._replacement: WorkerProcess | None = None
-
-        # A process that has loaded a slow application, and waits to take the place of the next one that exits.
-        self._standby = Replica(STANDBY_INDEX)
-        self._wants_standby = False
 
         self._started = False  # at least one worker has been ready
         self._slots: dict[int, int] = {}  # of each replica that has been ready
@@ -129,7 +125,7 @@ class Supervisor:
                 process.kill()
         for replica in self._vacant_replicas():
             if replica.start_at <= now:
-                replica.process = self._take_standby(replica) or self._spawn(replica)
+                replica.process = self._spawn(replica)
         any_stopping = any(process.stopping for process in self._processes.values())
         if self._restart_queue and self._replacement is None and not any_stopping:
             self._replace(self._restart_queue.popleft())
@@ -139,8 +135,6 @@ class Supervisor:
     def _vacant_replicas(self) -> list[Replica]:
         # The first worker starts alone, so that a broken application, setting or database is reported only once.
         replicas = self._replicas if self._started else self._replicas[:1]
-        if self._started and self._wants_standby:
-            replicas = [*replicas, self._standby]
         return [] if self._stopping else [replica for replica in replicas if not (replica.process or replica.finished)]
 
     def _ready_processes(self) -> list[WorkerProcess]:
@@ -172,7 +166,6 @@ class Supervisor:
     def _stop_all(self, *, force: bool = False) -> None:
         self._stopping = True
         self._restart_queue.clear()
-        self._discard_standby()
         for process in self._processes.values():
             if force or not process.stopping:
                 process.stop()
@@ -181,46 +174,17 @@ class Supervisor:
         """Restart all workers. Unlike in a rolling restart, the old code takes no more jobs, even if the new fails."""
         log.info("%s has changed; reloading", path)
         self._slots.clear()
-        self._discard_standby()
         for replica in self._replicas:
             replica.failures, replica.start_at = 0, 0.0
         for process in self._processes.values():
             if not process.stopping:
                 process.stop()
 
-    # The standby process
-
-    def _take_standby(self, replica: Replica) -> WorkerProcess | None:
-        """Move the standby process, if there is one, to *replica*. If it is still loading, it starts after that."""
-        process, self._standby.process = self._standby.process, None
-        if process is not None:
-            process.index, process.started_at = replica.index, time.monotonic()
-            if process.loaded:
-                self._start(process)
-        return process
-
-    def _discard_standby(self) -> None:
-        process, self._standby = self._standby.process, Replica(STANDBY_INDEX)
-        if process is not None:
-            process.kill()  # it holds no jobs
-
-    def _announce_standby(self) -> None:
-        if self._standby.process is not None and self._standby.process.loaded:
-            self._standby.failures = 0
-            for process in self._ready_processes():
-                process.channel.send("standby")
-
-    def _on_standby_exit(self, process: WorkerProcess, code: int) -> None:
-        if process is self._standby.process:  # otherwise it was discarded
-            self._standby.process = None
-            log.error("%r %s; restarting in %.1f s", process, _describe_exit(code), _back_off(self._standby))
-
     # Rolling restart
 
     def _begin_rolling_restart(self) -> None:
         log.info("rolling restart of %d processes", len(self._replicas))
         self._restart_queue = deque(self._replicas)
-        self._discard_standby()
         if self._replacement is not None:
             self._replacement.stop()  # it has loaded the previous code, and may be hung
 
@@ -300,17 +264,7 @@ class Supervisor:
                 self._stop_all()
                 return
             self._server.start()
-        process.loaded = True
-        self._wants_standby |= message.get("standby", False)
-        if process.index == STANDBY_INDEX:
-            self._announce_standby()
-        else:
-            self._start(process)
-
-    def _start(self, process: WorkerProcess) -> None:
-        process.channel.send(
-            "start", first=not self._started, standby=self._wants_standby, exited=list(self._exited_workers)
-        )
+        process.channel.send("start", first=not self._started, exited=list(self._exited_workers))
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
@@ -318,7 +272,6 @@ class Supervisor:
             self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
-        self._announce_standby()
         # Processes that are recycled quickly may never be ready at the same time.
         is_new, count = process.index not in self._slots, len(self._replicas)
         self._slots[process.index] = message["slots"]
@@ -343,8 +296,7 @@ class Supervisor:
                 self._close(process)
                 if status and process.worker_names:
                     self._expire_leases(process)
-                on_exit = self._on_standby_exit if process.index == STANDBY_INDEX else self._on_exit
-                on_exit(process, os.waitstatus_to_exitcode(status))
+                self._on_exit(process, os.waitstatus_to_exitcode(status))
 
     def _close(self, process: WorkerProcess) -> None:
         if not process.channel.at_eof:

@@ -4,7 +4,7 @@ The channel is a socket pair that carries one JSON message per line::
 
     worker → supervisor
       settings    {listen, token, grace,   the application is loaded; the worker waits for "start"
-                   lease, standby}         (standby: it would like a replacement to be kept loaded)
+                   lease}
       broken      {}                       the application raised an exception while loading
       alive       {}                       sent several times per lease
       recycled    {}                       exiting at the limit on jobs or memory
@@ -17,9 +17,8 @@ The channel is a socket pair that carries one JSON message per line::
       fatal       {}                       the worker is exiting, and a new one would fail in the same way
 
     supervisor → worker
-      start       {first, standby, exited} the health server is listening; whether no worker ran before, whether
-                                           a standby process is kept, and the names as in "exited"
-      standby     {}                       the standby process has loaded the application
+      start       {first, exited}          the health server is listening; whether no worker ran before, and the
+                                           names as in "exited"
       exited      {workers}                the names from processes that have died within the last lease
       request     {name}                   "health", "metrics" or "table_metrics"
       force_stop  {}                       equivalent to a second signal
@@ -48,8 +47,6 @@ SUPERVISOR_VARIABLE: Final = "BROOQ_SUPERVISOR"
 """Set to ``PID:FD`` in each worker: the supervisor's process ID and the file descriptor of the channel."""
 EXIT_TIMEOUT: Final = 15.0
 """Seconds a worker has to exit after its grace period. It needs up to ten if handlers ignore the shutdown."""
-STANDBY_INDEX: Final = -1
-"""The index of a process that does not belong to a replica yet."""
 
 _READ_SIZE: Final = 1 << 16
 
@@ -71,7 +68,6 @@ class WorkerProcess:
         self.index = index
         self.started_at = time.monotonic()
         self.shutdown_grace = 0.0
-        self.loaded = False
         self.lease = 0.0
         self.worker_names: list[str] = []
         self.ready = False
@@ -100,8 +96,7 @@ class WorkerProcess:
         self.pid = self._popen.pid
 
     def __repr__(self) -> str:
-        name = "standby process" if self.index == STANDBY_INDEX else f"process {self.index}"
-        return f"{name} (pid {self.pid})"
+        return f"process {self.index} (pid {self.pid})"
 
     def stop(self) -> None:
         """Begin a graceful shutdown. A second call ends the grace period."""

@@ -103,11 +103,6 @@ class Executor:
                 unavailable.update(self._async_topics)
             return Capacity(self.slots, tuple(self._running), tuple(self._waiting), quota, unavailable)
 
-    def limit_total(self, attempts: int) -> None:
-        """Accept at most this many *attempts*, including the ones already submitted. Call this only once."""
-        with self._condition:
-            self.quota -= sys.maxsize - attempts
-
     def running(self) -> list[Attempt]:
         """Return the attempts whose handlers are running, including those that were given up."""
         with self._condition:

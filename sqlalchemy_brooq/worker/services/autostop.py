@@ -77,8 +77,6 @@ class RunOptions:
     schedules: bool = True
     """Whether to fire schedules. In a burst with several processes, only the first process does."""
     max_jobs: int | None = None
-    is_replaceable: Callable[[], bool] = lambda: True
-    """Returns whether another process can take over soon. Until then, `max_jobs` is not enforced."""
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
     recycling: threading.Event = field(default_factory=threading.Event)
@@ -137,12 +135,11 @@ class AutoStop(Service):
         self._scheduler = scheduler
         self._jobs_left = jobs_left
         self._reason: StopReason | None = None
-        self._has_quota = False
-        self._apply_max_jobs()
+        if options.max_jobs:
+            executor.quota = options.max_jobs
 
     def run_once(self) -> float:
         """Check the limits. Request a stop only once all outcomes are written, so that the stop interrupts no job."""
-        self._apply_max_jobs()
         if used := self._executor.exceeded_memory:
             self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
         if self._options.recycling.is_set():
@@ -182,11 +179,6 @@ class AutoStop(Service):
         if killer is None or killer.deadline is None:
             return None
         return timedelta(seconds=max(0.0, killer.deadline - time.monotonic()))
-
-    def _apply_max_jobs(self) -> None:
-        if self._options.max_jobs and not self._has_quota and self._options.is_replaceable():
-            self._has_quota = True
-            self._executor.limit_total(self._options.max_jobs)
 
     def _stop_taking_jobs(self, reason: StopReason, explanation: str) -> None:
         if self._reason is None:
