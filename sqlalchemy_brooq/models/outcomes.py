@@ -37,8 +37,6 @@ class Outcome:
     """Whether the other jobs of the key or of the topic wait for the `delay` too."""
     returned: bool = False
     """Whether the job was prefetched, and is given back instead of started."""
-    abandoned: bool = False
-    """Whether the handler has ignored a shutdown, so that the `delay` has to outlast its process."""
     next_batch: bool = False
     """Whether the job is requeued because it has committed a batch. Only its own transaction can write this."""
 

@@ -7,9 +7,8 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from concurrent.futures import Future, wait
 from dataclasses import replace
-from datetime import timedelta
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from sqlalchemy.exc import OperationalError
 
@@ -22,11 +21,14 @@ from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.telemetry import server
 from sqlalchemy_brooq.telemetry.logs import current_queue_name, redact_tracebacks
 from sqlalchemy_brooq.tracing import untraced
+from sqlalchemy_brooq.util.compat import run_exit_functions
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, ThreadFuture, running_loop
 from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions, StopReason
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
+
+T = TypeVar("T")
 
 HEALTH_CHECK_INTERVAL: Final = 1.0
 """Seconds between checks for hung handlers in all slots, and for databases that have become available."""
@@ -155,32 +157,38 @@ class QueueGroup:
         self._stopping.set()
         handled = min(signals.count, 1)  # 0 if they are stopping for another reason
         grace_ends_at = time.monotonic() + max(queue.config.shutdown_grace for queue in self.queues).total_seconds()
-        waited = {queue: threading.Event() for queue in self.workers}
-        stop_queue = partial(self._stop_queue, waited=waited, exit_timer=exit_timer)
-        stops = {queue: ThreadFuture(partial(stop_queue, queue), "stop") for queue in self.workers}
-        while wait(stops.values(), SIGNAL_POLL_INTERVAL).not_done:
-            if signals.count > handled:
+
+        def is_forced() -> bool:
+            return signals.count > handled
+
+        drains = self._in_threads(lambda queue: self.workers[queue].drain())
+        while wait(drains, SIGNAL_POLL_INTERVAL).not_done:
+            if is_forced():
                 for worker in self.workers.values():
                     worker.force_stop()
-        self.lifespans.leave(grace_ends_at, lambda: signals.count > handled)
-        return [stop.result() for stop in stops.values()]
+        abandoned = [each.result() for each in self._in_threads(lambda queue: self.workers[queue].abandon())]
+        exit_timer = exit_timer if any(abandoned) else None
+        if exit_timer:
+            exit_timer.start()
+        stops = self._in_threads(lambda queue: queue.stop() or queue.last_report)
+        if exit_timer:
+            # The workers wait for this cleanup in their threads, so that they can release the jobs even if it hangs.
+            self.lifespans.leave()
+            run_exit_functions()
+            exit_timer.end_cleanup()
+        else:
+            wait(stops)
+            self.lifespans.leave(grace_ends_at, is_forced)
+        return [stop.result() for stop in stops]
 
-    def _stop_queue(
-        self, queue: QueueState, waited: Mapping[QueueState, threading.Event], exit_timer: ExitTimer | None
-    ) -> StopReport:
-        """Stop *queue*. *waited* has an event for each queue, which is set once it no longer waits for handlers."""
+    def _in_threads(self, function: Callable[[QueueState], T]) -> list[Future[T]]:
+        """Call *function* for each started queue, in a thread of its own whose log records name the queue."""
 
-        def schedule_exit(timer: ExitTimer) -> timedelta:
-            waited[queue].set()
-            for event in waited.values():  # another queue may have a longer grace period
-                event.wait()
-            return timer.start()
+        def call(queue: QueueState) -> T:
+            current_queue_name.set(self._log_name(queue))
+            return function(queue)
 
-        current_queue_name.set(self._log_name(queue))  # for the lines about abandoned handlers
-        try:
-            return queue.stop(partial(schedule_exit, exit_timer) if exit_timer else None) or queue.last_report
-        finally:
-            waited[queue].set()
+        return [ThreadFuture(partial(call, queue), "stop") for queue in self.workers]
 
     def _log_name(self, queue: QueueState) -> str | None:
         return self.queues[queue] if self._has_several else None

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
 from sqlalchemy import Engine
@@ -194,11 +193,11 @@ class QueueState:
         worker = self.worker
         return None if worker is None else worker.health()
 
-    def stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport | None:
-        """Stop the worker, as `Queue.stop` describes. *schedule_exit* is as for `Worker.stop`."""
+    def stop(self) -> StopReport | None:
+        """Stop the worker, as `Queue.stop` describes."""
         self._prepare_to_stop()
         with self._lock:
-            return self._stop(schedule_exit)
+            return self._stop()
 
     def close(self) -> None:
         """Stop the worker and close the queue's own connections."""
@@ -293,7 +292,7 @@ class QueueState:
         if (canceled := self._start_canceled) is not None:
             canceled.set()
 
-    def _stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport | None:
+    def _stop(self) -> StopReport | None:
         worker = self.worker
         if worker is None:
             return None
@@ -302,7 +301,7 @@ class QueueState:
             with contextlib.ExitStack() as afterwards:
                 if self._lifespans is not None:
                     afterwards.callback(self._lifespans.leave, self._grace_ends_at())
-                self.last_report = worker.stop(schedule_exit)
+                self.last_report = worker.stop()
             return self.last_report
         finally:
             # Only now, because health() must keep working while the handlers drain.

@@ -6,10 +6,10 @@ import asyncio
 import os
 import secrets
 import socket
+import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
-from datetime import timedelta
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy_brooq.config import Config
@@ -71,6 +71,7 @@ JOIN_TIMEOUT: Final = 3.0
 """Seconds to wait at shutdown for the services to exit."""
 ABANDONED_JOIN_TIMEOUT: Final = 0.1
 """Seconds to wait for the threads of handlers that ignored the shutdown."""
+HUNG_MESSAGE: Final = "the handler ignored its attempt_timeout until the worker stopped"
 
 
 class Worker:
@@ -107,6 +108,10 @@ class Worker:
         self._handlers = handlers
         self._metrics = metrics
         self._exited_workers = options.exited_workers
+        self._exit_timer = options.exit_timer
+        self._drain_lock = threading.Lock()  # the application may stop the queue while its group does
+        self._hung_before_stop: list[Attempt] = []
+        self._abandoned: list[Attempt] = []
 
         pooler_mode = config.wakeup == "poll"
         self._engine = database.worker_engine(pooler_mode=pooler_mode)
@@ -198,21 +203,17 @@ class Worker:
             raise
         self._log(LogEvent.WORKER_STARTED, f"serves {describe_topics(self._handlers)}")
 
-    def stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport:
-        """Stop claiming, drain the handlers, write the remaining outcomes and stop all services.
-
-        Args:
-            schedule_exit: Makes sure that the process ends, and returns the time after which the process will have
-                ended. Called if handlers ignore the shutdown. By default, their jobs stay claimed until their leases
-                expire.
-        """
-        running = self._executor.running()
-        hung = [attempt for attempt in running if attempt.hung]
-        summary = pluralize(len(running), "running handler")
-        if hung:
-            summary += f", {len(hung)} of them hung"
-        self._log(LogEvent.WORKER_STOPPING, f"is stopping; {summary}")
-        try:
+    def drain(self) -> None:
+        """Stop claiming, give the handlers their grace period, and interrupt the rest. Further calls only wait."""
+        with self._drain_lock:
+            if self._tracker.is_stopping:
+                return
+            running = self._executor.running()
+            self._hung_before_stop = [attempt for attempt in running if attempt.hung]
+            summary = pluralize(len(running), "running handler")
+            if self._hung_before_stop:
+                summary += f", {len(self._hung_before_stop)} of them hung"
+            self._log(LogEvent.WORKER_STOPPING, f"is stopping; {summary}")
             self._executor.stop_admitting()
             self._dispatcher.stop_claiming()
             self._presence.mark_stopping()
@@ -220,15 +221,34 @@ class Worker:
             if self._autostop.time_to_kill() is not None:
                 self._executor.prepare_for_kill()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
+
+    def abandon(self) -> bool:
+        """Give up on the handlers that are running after `drain`, and return whether there were any.
+
+        Their results are ignored from now on, but their leases are renewed until `stop`.
+        """
+        self._loop_monitor.stop()  # leaving the lifespans may close the loop
+        shutdown = Shutdown("the worker stopped without waiting for this handler")
+        for attempt in self._executor.running():
+            is_hung = attempt in self._hung_before_stop
+            if attempt.give_up(AttemptTimeout(HUNG_MESSAGE) if is_hung else shutdown):
+                self._abandoned.append(attempt)
+                if not is_hung:
+                    self._tracker.reporter.abandoned(attempt.claim, exiting=self._exit_timer is not None)
+            if attempt.given_up:
+                attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
+        return bool(self._abandoned)
+
+    def stop(self) -> StopReport:
+        """Drain the handlers, abandon the rest, write the remaining outcomes and stop all services."""
+        try:
+            self.drain()
         finally:  # a KeyboardInterrupt must not leave the services running
-            time_to_exit = self._autostop.time_to_kill()
-            if schedule_exit and not all(attempt.given_up for attempt in self._executor.running()):
-                time_to_exit = schedule_exit()
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
-            self._fail_hung(hung, time_to_exit)
-            self._abandon(time_to_exit)
+            if self.abandon():
+                self._settle_abandoned(exiting=self._exit_timer is not None and self._exit_timer.wait_for_cleanup())
             # This includes the handlers that were given up earlier, after a timeout or a lost lease.
-            abandoned = sum(attempt.given_up for attempt in running)
+            abandoned = len({attempt for attempt in running if attempt.given_up}.union(self._abandoned))
             unwritten = self._flush()
             self._presence.withdraw()
             self._presence.join(WITHDRAW_TIMEOUT)
@@ -306,36 +326,18 @@ class Worker:
             self._dispatcher.wake()
         return any(left)
 
-    def _fail_hung(self, hung: Iterable[Attempt], time_to_exit: timedelta | None) -> None:
-        """Fail the hung attempts that are still running.
+    def _settle_abandoned(self, *, exiting: bool) -> None:
+        """Release the jobs of the abandoned handlers if the process is *exiting*, or else leave them to their leases.
 
-        An expired lease uses no attempt. If a hung job were left to its lease, it would hang one worker after another.
+        The attempt of a hung handler fails instead. Otherwise its job would hang one worker after another.
         """
-        cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
-        for attempt in hung:
-            if attempt.give_up(cause):
-                self._tracker.fail(attempt, cause, time_to_exit)
-
-    def _abandon(self, time_to_exit: timedelta | None) -> None:
-        """Give up on the handlers that ignore the shutdown.
-
-        If the process is going to exit, their jobs are released with a delay of *time_to_exit*. Otherwise the handlers
-        may keep running, so the jobs stay claimed until their leases expire.
-        """
-        cause = Shutdown("the worker stopped without waiting for this handler")
-        abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
-        for attempt in self._executor.running():
-            if attempt.given_up:
-                attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
-        for attempt in abandoned:
-            self._tracker.reporter.abandoned(attempt.claim, time_to_exit)
-        if time_to_exit is None:
-            self._dispatcher.abandon(abandoned)
-            return
-        for attempt in abandoned:
-            # Limits count leases, so without a hold the next job would start while this handler is still running.
-            hold = self._limited.concurrency_scope(attempt.claim.topic)
-            self._tracker.settle(attempt, replace(RELEASED, delay=time_to_exit, hold=hold, abandoned=True))
+        for attempt in self._abandoned:
+            if attempt in self._hung_before_stop:
+                self._tracker.fail(attempt, AttemptTimeout(HUNG_MESSAGE), self._autostop.time_to_kill())
+            elif exiting:
+                self._tracker.settle(attempt, RELEASED)
+            else:
+                self._dispatcher.abandon([attempt])
 
     def _flush(self) -> int:
         """Wait for the dispatcher to finish, and return the number of outcomes that were not written in time."""

@@ -21,7 +21,7 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 pytestmark = pytest.mark.extended
 
 APPLICATION: Final = """
-import atexit, os, pathlib, re, time
+import atexit, os, pathlib, re, threading, time
 import flask, flask_sqlalchemy, sqlalchemy, sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.flask import init_app
 
@@ -36,13 +36,33 @@ def block(name):
         time.sleep(0.02)
 
 
+def clean_up(name):
+    print("cleaning up", name, flush=True)
+    while os.environ.get("HANG") == name and not pathlib.Path("cleaned").exists():
+        time.sleep(0.02)
+
+
+@queue.lifespan
+def resources():
+    yield
+    clean_up("lifespan")
+
+
+atexit.register(clean_up, "atexit")
+
+
 @queue.task
-def report(at_exit: str = ""):
-    if at_exit == "sleep":
-        atexit.register(time.sleep, 600)
-    elif at_exit == "hold the GIL":
+def report():
+    if os.environ.get("HANG") == "thread":
+        threading.Thread(target=time.sleep, args=[600], daemon=False).start()
+    elif os.environ.get("HANG") == "GIL":
         atexit.register(re.match, "(a+)+b", "a" * 99)
     block("report")
+
+
+@queue.task(attempt_timeout="1s", max_execution_timeout="1s")
+def overrun():
+    block("overrun")
 
 
 @queue.task(attempt_timeout="100ms", max_execution_timeout="10m")
@@ -57,6 +77,7 @@ def convert():
 
 queue.register("exclusive", lambda _: block("exclusive"), global_concurrency=1)
 queue.register("keyed", lambda _: block("keyed"), key_concurrency=1)
+queue.register("ordered", lambda _: block("ordered"), fifo=True)
 
 
 @patient.task
@@ -95,43 +116,80 @@ def test_slow_handlers_in_all_slots_finish(tmp_path: Path, engine: Engine) -> No
         assert 'set a longer limit on shop.slow, such as attempt_timeout="1h"' in worker.err
 
 
+def assert_released(engine: Engine, before: Any) -> None:
+    row = job_row(engine, before["id"])
+    assert (row["state"], row["attempts"], row["requeues"], row["last_error"]) == ("pending", 0, 0, None)
+    assert row["available_at"] == before["available_at"]
+
+
 @pytest.mark.parametrize(
-    ("command", "at_exit"),
+    ("command", "hang"),
     [
-        ((*COMMAND, "run", "shop:queue"), "hold the GIL"),
-        ((*COMMAND, "run", "shop:queue", "--processes", "1"), "sleep"),
-        ((COMMAND[0], "-m", "flask", "--app", "shop", "brooq", "run"), "sleep"),
+        ((*COMMAND, "run", "shop:queue"), "lifespan"),
+        ((*COMMAND, "run", "shop:queue"), "thread"),
+        ((*COMMAND, "run", "shop:queue", "--processes", "1"), "atexit"),
+        ((COMMAND[0], "-m", "flask", "--app", "shop", "brooq", "run"), "atexit"),
     ],
-    ids=["GIL", "supervised", "flask"],
+    ids=["lifespan", "thread", "supervised", "flask"],
 )
-def test_abandoned_job_is_ready_soon_after_the_exit(
-    tmp_path: Path, engine: Engine, command: tuple[str, ...], at_exit: str
-) -> None:
-    (job_id,) = add_jobs(engine, Job("report", {"at_exit": at_exit}))
-    with start(tmp_path, engine, command=command) as worker:
+def test_abandoned_job_keeps_its_place(tmp_path: Path, engine: Engine, command: tuple[str, ...], hang: str) -> None:
+    (job_id,) = add_jobs(engine, Job("report"))
+    before = job_row(engine, job_id)
+    with start(tmp_path, engine, command=command, HANG=hang) as worker:
         eventually(lambda: "started" in worker.out)
         assert worker.end(timeout=WAIT_TIMEOUT) == 1
         exited_at = now(engine)
 
-    row = job_row(engine, job_id)
-    assert (row["state"], row["attempts"], row["requeues"], row["last_error"]) == ("pending", 0, 0, None)
-    assert row["available_at"] - exited_at < timedelta(seconds=8)
-    # The limit is that of the timer. A busy machine may take longer to notice the exit.
-    assert row["available_at"] - row["updated_at"] > timedelta(seconds=6)
-    assert exited_at - row["available_at"] < timedelta(seconds=3)
+    assert_released(engine, before)
+    # The limit is a second. A busy machine may take longer to notice the exit.
+    assert exited_at - job_row(engine, job_id)["updated_at"] < timedelta(seconds=2.5)
+    assert worker.out.count("cleaning up atexit") == 1
 
 
-def test_abandoned_handler_keeps_its_limit_until_the_exit(tmp_path: Path, engine: Engine) -> None:
-    ids = add_jobs(engine, Job("exclusive"), Job("keyed", concurrency_key="a"))
-    with start(tmp_path, engine, "shop:queue") as worker:
-        eventually(lambda: worker.out.count("started") == 2)
+def test_abandoned_jobs_keep_their_limits_until_the_cleanup_ends(tmp_path: Path, engine: Engine) -> None:
+    ids = add_jobs(engine, Job("exclusive"), Job("keyed", concurrency_key="a"), Job("ordered", concurrency_key="a"))
+    rows = [job_row(engine, job_id) for job_id in ids]
+    with start(tmp_path, engine, "shop:queue", "--workers=3", "--lease=3s", HANG="atexit") as worker:
+        eventually(lambda: worker.out.count("started") == 3)
+        worker.process.terminate()
+        eventually(lambda: "cleaning up atexit" in worker.out)
+        renewed = job_row(engine, ids[0])["locked_until"]
+        assert renewed is not None
+        eventually(lambda: job_row(engine, ids[0])["locked_until"] != renewed)
+        assert [job_row(engine, job_id)["state"] for job_id in ids] == ["processing"] * 3
+        (tmp_path / "cleaned").touch()
+        assert worker.process.wait(WAIT_TIMEOUT) == 1
+
+    for row in rows:
+        assert_released(engine, row)
+    with engine.connect() as connection:
+        assert not connection.execute(select(HOLD)).all()
+        assert not connection.execute(select(KEY).where(KEY.c.is_hold)).all()
+    assert "Error: 3 handlers did not stop" in worker.err
+
+
+def test_jobs_are_released_before_a_hard_time_limit_kills_the_process(tmp_path: Path, engine: Engine) -> None:
+    before = job_row(engine, add_jobs(engine, Job("report"), Job("overrun"))[0])
+    with start(tmp_path, engine, "shop:queue", "--processes=1", HANG="lifespan") as worker:
+        eventually(lambda: "cleaning up lifespan" in worker.out)
+        worker.end(timeout=WAIT_TIMEOUT)
+
+    assert_released(engine, before)
+
+
+def test_process_ends_while_an_exit_function_holds_the_gil(tmp_path: Path, engine: Engine) -> None:
+    add_jobs(engine, Job("report"))
+    with start(tmp_path, engine, "shop:queue", HANG="GIL") as worker:
+        eventually(lambda: "started" in worker.out)
         assert worker.end(timeout=WAIT_TIMEOUT) == 1
 
-    with engine.connect() as connection:
-        topic_hold = connection.execute(select(HOLD.c.topic, HOLD.c.held_until)).one()
-        key_hold = connection.execute(select(KEY.c.topic, KEY.c.free_at).where(KEY.c.is_hold)).one()
-    rows = [job_row(engine, job_id) for job_id in ids]
-    assert [tuple(topic_hold), tuple(key_hold)] == [(row["topic"], row["available_at"]) for row in rows]
+
+def test_process_ends_while_its_job_cannot_be_released(tmp_path: Path, engine: Engine) -> None:
+    add_jobs(engine, Job("report"))
+    with start(tmp_path, engine, "shop:queue") as worker, engine.connect() as connection:
+        eventually(lambda: "started" in worker.out)
+        connection.exec_driver_sql("LOCK TABLE job")
+        assert worker.end(timeout=WAIT_TIMEOUT) == 1
 
 
 def test_subprocess_does_not_outlive_a_killed_supervisor(tmp_path: Path, engine: Engine) -> None:
@@ -165,4 +223,4 @@ def test_hung_handler_still_uses_its_attempt(tmp_path: Path, engine: Engine) -> 
 
     row = job_row(engine, job_id)
     assert (row["state"], row["attempts"]) == ("failed", 1)
-    assert row["available_at"] - row["updated_at"] > timedelta(seconds=6)
+    assert row["available_at"] - row["updated_at"] < timedelta(seconds=1)

@@ -38,7 +38,6 @@ from tests.protocol.workers import (
     LEASE,
     MAX_ATTEMPTS,
     PREFETCH,
-    TIME_TO_EXIT,
     TOPICS,
     TRANSACTIONAL,
     UNSTORABLE,
@@ -289,8 +288,8 @@ class QueueModel(StoreRules):
         worker.stop(cooperative=cooperative, exits=exits)
         changes = self.observe_worker(worker, unresponsive)
         for change in changes[ChangeKind.END]:
-            if change.key in unresponsive:  # it starts elsewhere only after the exit, and has used nothing up
-                assert (change.new.state, change.new.available_at) == (JobState.PENDING, change.at + TIME_TO_EXIT)
+            if change.key in unresponsive:  # it keeps its place, and has used nothing up
+                assert (change.new.state, change.new.available_at) == (JobState.PENDING, change.old.available_at)
                 assert (change.new.attempts, change.new.requeues) == (change.old.attempts - 1, change.old.requeues)
         assert not changes[ChangeKind.CLAIM]
         assert worker.known().keys() <= unresponsive

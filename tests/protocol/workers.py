@@ -40,8 +40,6 @@ UNSTORABLE: Final = "{"
 """A result that the database rejects."""
 MIN_DELAY: Final = timedelta(microseconds=1)
 RETENTION: Final = timedelta(days=30)
-TIME_TO_EXIT: Final = timedelta(hours=1)
-"""Long enough that an abandoned job does not become due in the middle of a step."""
 PREFETCH: Final = 1
 CONFIG: Final = brooq.Config(
     workers=2,
@@ -255,7 +253,8 @@ class SteppedWorker:
         for attempt in self.executor.running() if cooperative else ():
             self.run(attempt, Action.RAISE_INTERRUPTION)
         self.dropped |= {key_of(attempt) for attempt in self.executor.running()}
-        self.real._abandon(TIME_TO_EXIT if exits else None)
+        self.real.abandon()
+        self.real._settle_abandoned(exiting=exits)
         for _ in range(3):
             self.dispatch()
 

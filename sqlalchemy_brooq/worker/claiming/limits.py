@@ -13,7 +13,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import Any, Final, Literal
+from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy import Connection
@@ -88,16 +88,6 @@ class LimitedTopics:
         now = time.monotonic()
         with self._lock:
             return bool(self._statuses) or any(is_due(topic.due_at, now) for topic in self._topics.values())
-
-    def concurrency_scope(self, name: str) -> Literal["key", "topic"] | None:
-        """Return whose jobs a running job of the topic *name* can keep from starting in other workers."""
-        with self._lock:
-            topic = self._topics.get(name)
-        if topic is None:
-            return None
-        if topic.options.global_concurrency:
-            return "topic"
-        return "key" if topic.options.key_concurrency or topic.options.fifo else None
 
     def apply_overrides(self, overrides: Overrides) -> list[str]:
         """Apply the current *overrides*, and return the topics for which they have changed."""

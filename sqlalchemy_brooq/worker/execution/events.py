@@ -167,12 +167,9 @@ class EventReporter:
         result = "will be ignored" if is_ignored else "is accepted until its max_execution_timeout"
         log_attempt(logging.ERROR, LogEvent.HANDLER_HUNG, claim, message, seconds, result)
 
-    def abandoned(self, claim: Claim, delay: timedelta | None) -> None:
-        """Report a handler that the stopping worker no longer waits for.
-
-        Its job is released after *delay*, or when its lease expires if *delay* is ``None``.
-        """
-        when = "when its lease expires" if delay is None else f"in {delay.total_seconds():.0f} s, after the exit"
+    def abandoned(self, claim: Claim, *, exiting: bool) -> None:
+        """Report a handler that the stopping worker no longer waits for, in a process that may be *exiting*."""
+        when = "when this process exits" if exiting else "when its lease expires"
         message = (
             "%s did not stop in time and was abandoned; the job will run again %s."
             " Set shutdown_grace to more than its longest blocking call, and use steps or claim.check() between calls"
@@ -218,7 +215,7 @@ def _requeue_reason(outcome: Outcome) -> str:
         return "batch"
     if outcome.returned:
         return "prefetched"
-    if outcome.delay is None or outcome.abandoned:
+    if outcome.delay is None:
         return "shutdown"
     return "snoozed"
 

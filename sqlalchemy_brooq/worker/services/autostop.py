@@ -18,15 +18,12 @@ from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 
-KILL_MARGIN: Final = 5.0
-"""Seconds between the grace period and the kill deadline, for interrupting handlers and writing their outcomes."""
-EXIT_TIMEOUT: Final = 6.0
+CLEANUP_TIMEOUT: Final = 5.0
 """Seconds that a process has for its lifespans and exit functions once it has abandoned handlers."""
-RELEASE_DELAY: Final = timedelta(seconds=EXIT_TIMEOUT + 1)
-"""How long the jobs of abandoned handlers wait before they are ready again.
-
-This outlasts the process, and leaves time for a poll to start them within ten seconds of even an immediate exit.
-"""
+RELEASE_TIMEOUT: Final = 0.9
+"""Seconds that the process then has to release their jobs and exit. With the kernel's part, this is below a second."""
+KILL_MARGIN: Final = CLEANUP_TIMEOUT + 3.0
+"""Seconds between the grace period and the kill deadline: to interrupt handlers, clean up and release their jobs."""
 
 StopReason = Literal["finished", "recycled"]
 
@@ -44,22 +41,35 @@ class ProcessKiller:
 
 
 class ExitTimer:
-    """Ends the process, and with it the threads of abandoned handlers, so that their jobs can start elsewhere."""
+    """Limits the cleanup of a process that has abandoned handlers, and then ends the process with code 1.
+
+    Only the exit stops such handlers, so their jobs are released between the cleanup and the exit.
+    """
 
     def __init__(self) -> None:
         self._devnull = os.open(os.devnull, os.O_WRONLY)  # a handler may use up the file descriptors later
-        self._started = threading.Lock()
+        self._cleaned_up = threading.Event()
+        self._cleanup_ends_at = 0.0
 
-    def start(self) -> timedelta:
-        """Schedule an exit with code 1 in `EXIT_TIMEOUT` seconds, unless one is already scheduled.
+    def start(self) -> None:
+        """Begin the time for the cleanup."""
+        self._cleanup_ends_at = time.monotonic() + CLEANUP_TIMEOUT
+        self._exit_in(CLEANUP_TIMEOUT + RELEASE_TIMEOUT)
 
-        Returns:
-            The time after which the process has certainly ended.
-        """
-        if self._started.acquire(blocking=False):
-            # Unlike a Python thread, this timer works while a handler holds the GIL, and after exit functions begin.
-            faulthandler.dump_traceback_later(EXIT_TIMEOUT, file=self._devnull, exit=True)
-        return RELEASE_DELAY
+    def end_cleanup(self) -> None:
+        """Note that the cleanup has finished, which brings the release and the exit forward."""
+        if time.monotonic() < self._cleanup_ends_at:
+            self._exit_in(RELEASE_TIMEOUT)
+            self._cleaned_up.set()
+
+    def wait_for_cleanup(self) -> bool:
+        """Wait until the cleanup has finished or its time is up. Return False at once if the timer was not started."""
+        self._cleaned_up.wait(self._cleanup_ends_at - time.monotonic())
+        return bool(self._cleanup_ends_at)
+
+    def _exit_in(self, seconds: float) -> None:
+        # Unlike a Python thread, this timer works while a handler holds the GIL, and while the interpreter shuts down.
+        faulthandler.dump_traceback_later(seconds, file=self._devnull, exit=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
