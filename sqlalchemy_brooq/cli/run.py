@@ -138,12 +138,14 @@ def run_command(
         supervised = SupervisedWorker(*map(int, link.split(":")))
     elif flag := next(filter(flags.get, flags), None):
         watch = str(app_dir) if reload else None
-        _exec_supervisor(flag, processes=processes or 1, watch=watch, log_level=log_level, log_format=log_format)
+        logs = {"log_level": log_level, "log_format": log_format}
+        _exec_supervisor(flag, processes=processes or 1, watch=watch, burst=burst, **logs)
 
     with supervised.loading() if supervised else nullcontext():
         group = _load_application(targets, app_dir, log_level, log_format, settings)
     selection = _select_topics(group, pools, include, exclude)
-    options = replace(selection, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+    problems: list[str] = []
+    options = replace(selection, burst=burst, on_burst_error=problems.append, max_jobs=max_jobs, max_memory=max_memory)
     if click.get_current_context().meta.get(IS_PROGRAM):
         options = replace(options, exit_timer=ExitTimer())
 
@@ -157,8 +159,8 @@ def run_command(
         if failure := group.lifespans.failure:  # its traceback is in the log
             raise CommandError(failure) from None
         raise
-    if not report.clean:
-        raise CommandError(*_shutdown_problems(report))
+    if problems or not report.clean:
+        raise CommandError(*problems, *_shutdown_problems(report))
 
 
 def _load_application(

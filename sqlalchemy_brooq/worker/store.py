@@ -264,6 +264,10 @@ class JobStore:
         sent_at = time.monotonic()
         return DispatchResult(unwritten, *self._load_claims(self._claim_individually(request)), sent_at)
 
+    def quarantined(self) -> list[UUID]:
+        """Return the jobs whose latest update the database has rejected. May be called from any thread."""
+        return list(self._quarantine)
+
     def claim_job(self, job_id: UUID) -> DispatchResult:
         """Claim one job, whether it is ready or not."""
         rows = self.execute(claim_sql.claim_one(ready=False), worker=self._worker, lease=self.lease, job_id=job_id)
@@ -343,15 +347,19 @@ class JobStore:
                 raise
             log.error("could not end the leases of a process that has exited: %s", format_error(error), exc_info=error)
 
-    def reap(self, max_requeues: Mapping[str, int], limit: int, first_delay: float = 0.0) -> list[ReapedJob]:
+    def reap(
+        self, max_requeues: Mapping[str, int], limit: int, first_delay: float = 0.0, *, burst: bool = False
+    ) -> list[ReapedJob]:
         """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead.
 
         A job that is requeued for the second time waits for up to *first_delay* seconds, and twice as long each time.
+        In a *burst*, the delays begin one requeue later.
         """
         parameters = {
             "requeue_topic": list(max_requeues),
             "requeue_limit": list(max_requeues.values()),
             "first_delay": first_delay,
+            "burst": burst,
         }
         return _reaped_jobs(self._sweep("requeue", leases_sql.reap, leases_sql.expired_leases, limit, **parameters))
 

@@ -51,7 +51,7 @@ from sqlalchemy_brooq.worker.services.resolver import Resolver
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 from sqlalchemy_brooq.worker.services.slotmonitor import SlotMonitor
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
-from sqlalchemy_brooq.worker.store import JobStore
+from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 MIN_STATEMENT_TIMEOUT: Final = 2.0
@@ -107,7 +107,7 @@ class Worker:
         handlers = options.select(handlers)
         self._handlers = handlers
         self._metrics = metrics
-        self._exited_workers = options.exited_workers
+        self._options = options
         self._exit_timer = options.exit_timer
         self._drain_lock = threading.Lock()  # the application may stop the queue while its group does
         self._hung_before_stop: list[Attempt] = []
@@ -135,11 +135,19 @@ class Worker:
         self._loop = HandlerLoop(loop)
         async_topics = {topic for topic, handler in handlers.items() if handler.is_async}
         self._executor = Executor(
-            self._tracker, runner, self._loop, config.workers, prefetch, options.max_memory, async_topics
+            self._tracker,
+            runner,
+            self._loop,
+            config.workers,
+            prefetch,
+            options.max_memory,
+            async_topics,
+            burst=options.burst,
         )
 
         self._planner = ClaimPlanner(handlers, limited, prefetch, config.poll_interval.total_seconds())
-        store = self._store(Dispatcher.name)
+        store = self._dispatcher_store = self._store(Dispatcher.name)
+        self._reaper_store = self._store(SHARED)
         self._dispatcher = Dispatcher(store, handlers, self._planner, self._tracker, self._executor, dispatcher_wakeup)
 
         self._loop_monitor = LoopMonitor(
@@ -161,11 +169,12 @@ class Worker:
         temporary = connections.get("maintenance")
         period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
         heartbeat = Heartbeat(self._store("heartbeat", cap_timeout=False), tracker, config.lease)
+        exited, on_left_behind = self._options.exited_workers, self._report_left_behind if self._options.burst else None
         return [
             Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop, heartbeat.wake),
             self._loop_monitor,
             heartbeat,
-            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),
+            Reaper(self._reaper_store, tracker.reporter, self._all_handlers, period, lease, exited, on_left_behind),
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
             self._resolver,
@@ -315,8 +324,8 @@ class Worker:
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         rejected = self._resolver.rejected_hooks()
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo, "rejected_hooks": rejected}
-        first_delay = self._config.lease.total_seconds()
-        (left,) = self._shared.fetch_all(jobs_left(), {**parameters, "first_delay": first_delay})
+        rejected_jobs = self._dispatcher_store.quarantined() + self._reaper_store.quarantined()
+        (left,) = self._shared.fetch_all(jobs_left(), {**parameters, "rejected_jobs": rejected_jobs})
         if left.overdue:
             self._services[Reaper.name].wake()
         if left.resolvable:
@@ -325,6 +334,11 @@ class Worker:
             self._planner.search_now()
             self._dispatcher.wake()
         return any(left)
+
+    def _report_left_behind(self, job: ReapedJob) -> None:
+        if job.topic in self._handlers:
+            problem = f"{job.topic} {job.id} has lost its worker {job.requeues} times, so the burst did not wait for it"
+            self._options.on_burst_error(f"{problem}: fix or cancel the job, or set max_requeues on its task")
 
     def _settle_abandoned(self, *, exiting: bool) -> None:
         """Release the jobs of the abandoned handlers if the process is *exiting*, or else leave them to their leases.

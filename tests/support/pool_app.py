@@ -61,6 +61,14 @@ def freeze():
 def crash():
     time.sleep(0.1)
     os.kill(os.getpid(), 9)
+
+@queue.task
+def leave(code):
+    os._exit(code)
+
+@queue.task
+def snooze():
+    raise brooq.Snooze("2s")
 """
 
 

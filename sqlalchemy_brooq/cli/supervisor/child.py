@@ -96,6 +96,7 @@ class SupervisedWorker:
             schedules=self._is_first or not options.burst,
             on_drained=self._channel.send,
             killer=ProcessKiller(self._shutdown_grace, self._kill),
+            on_burst_error=lambda text: self._channel.send("burst_error", text=text),
             on_created=lambda name: self._channel.send("worker", name=name),
             exited_workers=lambda: self._exited_workers,
         )

@@ -45,20 +45,30 @@ _EXIT_USAGE: Final = 2
 
 
 def main(
-    command: Sequence[str], processes: int, log_level: str | None, log_format: str | None, watch: str | None = None
+    command: Sequence[str],
+    processes: int,
+    log_level: str | None,
+    log_format: str | None,
+    watch: str | None = None,
+    *,
+    burst: bool = False,
 ) -> int:
     """Configure logging, run a supervisor, and return its exit code."""
     configure_root_logger(log_level, log_format)
-    return Supervisor(command, processes, watch).run()
+    return Supervisor(command, processes, watch, burst=burst).run()
 
 
 class Supervisor:
     """Keeps *processes* copies of the worker *command* running, and serves their health and metrics.
 
-    If *watch* names a directory, the workers are restarted whenever source code in it changes.
+    If *watch* names a directory, the workers are restarted whenever source code in it changes. In a *burst*, a
+    process that crashes before it can claim a job is not restarted forever.
     """
 
-    def __init__(self, command: Sequence[str], processes: int, watch: str | None = None) -> None:
+    def __init__(
+        self, command: Sequence[str], processes: int, watch: str | None = None, *, burst: bool = False
+    ) -> None:
+        self._burst = burst
         self._watcher = SourceWatcher(watch) if watch else None
         self._command = command
         self._replicas = [Replica(index) for index in range(processes)]
@@ -238,7 +248,7 @@ class Supervisor:
             self._selector.unregister(process.channel.socket)
 
     def _on_notice(self, process: WorkerProcess, message: Message) -> None:
-        """Record why a worker is about to exit."""
+        """Record why a worker is about to exit, or why its burst has failed."""
         match message["type"]:
             case "fatal" | "broken":
                 process.exit_reason = message["type"]
@@ -246,6 +256,9 @@ class Supervisor:
                 process.exit_reason = message["type"]
                 process.kill_at = time.monotonic() + process.shutdown_grace + EXIT_TIMEOUT
                 self._replicas[process.index].recycling_until = time.monotonic() + RECYCLE_TIMEOUT
+            case "burst_error":
+                print(f"Error: {message['text']}", file=sys.stderr)
+                self._exit_code = _EXIT_FAILURE
             case "kill":
                 process.exit_reason = "kill"
                 process.kill_at = min(process.kill_at, message["at"])
@@ -359,11 +372,16 @@ class Supervisor:
             log.error("%r could not start; waiting for the code to change", process)
             replica.start_at = math.inf
             return
-        fatal = code == _EXIT_USAGE or process.exit_reason == "fatal" or (code == _EXIT_FAILURE and not self._started)
+        # Once a process can claim jobs, a handler may end it with any code.
+        is_startup_error = code == _EXIT_USAGE or (code == _EXIT_FAILURE and not self._started) or self._burst
+        fatal = process.exit_reason == "fatal" or (is_startup_error and not process.worker_names)
         if fatal and all(other.stopping for other in self._ready_processes()):
-            if self._started:  # otherwise the worker's own error message is enough
+            if self._started or code not in (
+                _EXIT_FAILURE,
+                _EXIT_USAGE,
+            ):  # otherwise the worker's own error message is enough
                 log.error("%r %s and a restart would fail too; shutting down", process, _describe_exit(code))
-            self._exit_code = code
+            self._exit_code = max(code, _EXIT_FAILURE)
             self._stop_all()
             return
         replica.restarts += 1

@@ -9,6 +9,7 @@ The channel is a socket pair that carries one JSON message per line::
       alive       {}                       sent several times per lease
       recycled    {}                       exiting at the limit on jobs or memory
       finished    {}                       exiting at the end of a burst
+      burst_error {text}                   the burst leaves a crashing job behind, and must end with this error
       kill        {at}                     a handler does not stop: kill the process by this monotonic time
       worker      {name}                   the name under which one of its queues is about to claim jobs
       ready       {topics, slots}          the worker is running

@@ -10,7 +10,6 @@ from sqlalchemy.sql.expression import Executable
 from sqlalchemy_brooq.db.sql.common import TOPIC_ARRAY, UUID_ARRAY, leased, leaving, not_paused_or_held
 from sqlalchemy_brooq.db.sql.dependencies import probe
 from sqlalchemy_brooq.db.sql.holds import among_held_keys
-from sqlalchemy_brooq.db.sql.leases import delayed_by_requeue
 from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import Event
 
@@ -21,21 +20,22 @@ def jobs_left() -> Executable:
 
     It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics``;
     ``fifo_topics``, which is a subset; and ``rejected_hooks``, the IDs of jobs whose hook cannot be enqueued. Also
-    ``first_delay``, as for the reaper.
+    ``rejected_jobs``, the IDs of jobs that the database does not let the worker claim, requeue or cancel.
     """
     topics, fifo = bindparam("topics", type_=TOPIC_ARRAY), bindparam("fifo_topics", type_=TOPIC_ARRAY)
     served = (JOB.c.topic == any_(topics)) & not_paused_or_held(JOB.c.topic)
     waiting, is_fifo = leaving(Event.CLAIMED), JOB.c.topic == any_(fifo)
-    is_due = ((JOB.c.available_at <= func.now()) | delayed_by_requeue()) & ~among_held_keys()
+    is_accepted = JOB.c.id != all_(bindparam("rejected_jobs", [], type_=UUID_ARRAY))
+    is_due = (JOB.c.available_at <= func.now()) & ~among_held_keys() & is_accepted
     key = JOB.c.topic, JOB.c.concurrency_key
     head_is_due = func.first_value(is_due).over(partition_by=key, order_by=(JOB.c.created_at, JOB.c.id))
     queued = select(head_is_due.label("can_start")).where(served, waiting, is_fifo).subquery("queued")
     ready = exists().where(served, waiting, JOB.c.topic != all_(fifo), is_due) | exists().where(queued.c.can_start)
-    expired = exists().where(waiting, JOB.c.expires_at <= func.now())
+    expired = exists().where(waiting, is_accepted, JOB.c.expires_at <= func.now())
     work = probe(JOB.c.id != all_(bindparam("rejected_hooks", type_=UUID_ARRAY))).selected_columns
     return select(
         ready.label("ready"),
-        exists().where(served, leased()).label("running"),
+        exists().where(served, leased(), is_accepted).label("running"),
         (work.is_due | work.has_messages | work.has_hooks).label("resolvable"),
-        (expired | exists().where(leased(), JOB.c.locked_until < func.now())).label("overdue"),
+        (expired | exists().where(leased(), is_accepted, JOB.c.locked_until < func.now())).label("overdue"),
     )

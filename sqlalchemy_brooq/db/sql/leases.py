@@ -8,7 +8,7 @@ from typing import Any, Final
 from sqlalchemy import any_, bindparam, case, cast, exists, func, null, select, true, update
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.expression import ColumnElement, Executable
-from sqlalchemy.types import BigInteger, Double, Integer, Text
+from sqlalchemy.types import BigInteger, Boolean, Double, Integer, Text
 
 from sqlalchemy_brooq.config import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.claim import claim_statuses
@@ -44,6 +44,8 @@ ONE_JOB: Final = JOB.c.id == JOB_ID
 """Restricts `reap` or `cancel_expired` to the job ``job_id``."""
 MAX_REQUEUE_DELAY: Final = 3_600
 """The longest that a requeued job waits, in seconds."""
+ISOLATED_REQUEUES: Final = 2
+"""A burst runs a job alone once it has been requeued this many times, and leaves it behind at the next requeue."""
 _MAX_DOUBLINGS: Final = 62
 
 
@@ -118,7 +120,8 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
     its limit becomes dead instead, with the error "lease expired N times".
 
     From its second requeue on, a job waits for a random delay. Its maximum starts at ``first_delay`` seconds (by
-    default 0), and doubles up to `MAX_REQUEUE_DELAY`.
+    default 0), and doubles up to `MAX_REQUEUE_DELAY`. If ``burst`` is true, a job waits only after `ISOLATED_REQUEUES`,
+    and then for the maximum.
     """
     jobs = expired_leases(*conditions).cte("expired")
     return update_joined(jobs).values(_reap_values(jobs.c.poisoned, jobs.c.delay)).returning(*REAPED, jobs.c.held_by)
@@ -157,16 +160,6 @@ def cancel_expired(*conditions: ColumnElement[bool]) -> Executable:
     return cancel.values(last_error=JOB_EXPIRED.error).returning(*REAPED)
 
 
-def delayed_by_requeue() -> ColumnElement[bool]:
-    """Match the jobs that wait for the delay of `reap`, given the same ``first_delay``.
-
-    A row does not say why it waits, so this also matches a job that was requeued earlier and now snoozes as briefly.
-    """
-    latest = JOB.c.updated_at + _max_requeue_delay(JOB.c.requeues - 1) * SECOND
-    is_delayed = (JOB.c.available_at > func.now()) & (JOB.c.available_at <= latest)
-    return is_delayed & (JOB.c.state == entering(Event.REQUEUED)) & JOB.c.receiving.is_(None)
-
-
 def _holds_lease() -> ColumnElement[bool]:
     return leased() & (JOB.c.locked_until >= func.now())
 
@@ -177,14 +170,16 @@ def _unexpired() -> ColumnElement[bool]:
 
 
 def _requeue_delay() -> ColumnElement[float]:
-    """Return random seconds, so that jobs that were claimed together with one that kills its process get away."""
-    return func.random() * _max_requeue_delay(JOB.c.requeues)
+    """Return the delay of a requeue in seconds.
 
-
-def _max_requeue_delay(earlier_requeues: ColumnElement[int]) -> ColumnElement[float]:
-    factor = func.power(2, func.least(earlier_requeues - 1, _MAX_DOUBLINGS))
+    Without jitter, a job that kills its process would be claimed with the same neighbours again, and take them down
+    each time. A burst cannot wait for delays, and runs such jobs one at a time instead.
+    """
+    factor = func.power(2, func.least(JOB.c.requeues - 1, _MAX_DOUBLINGS))
     longest = func.least(bindparam("first_delay", 0.0, type_=Double) * factor, MAX_REQUEUE_DELAY)
-    return case((earlier_requeues > 0, longest), else_=0)
+    in_burst = case((JOB.c.requeues >= ISOLATED_REQUEUES, longest), else_=0)
+    is_burst = bindparam("burst", False, type_=Boolean)
+    return case((is_burst, in_burst), (JOB.c.requeues > 0, func.random() * longest), else_=0)
 
 
 def _reap_values(poisoned: ColumnElement[bool], delay: ColumnElement[float]) -> dict[str, Any]:

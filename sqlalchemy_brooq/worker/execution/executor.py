@@ -14,6 +14,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
+from sqlalchemy_brooq.db.sql.leases import ISOLATED_REQUEUES
 from sqlalchemy_brooq.errors import Shutdown
 from sqlalchemy_brooq.models.outcomes import RELEASED, RETURNED
 from sqlalchemy_brooq.util.compat import NativeQueue
@@ -43,6 +44,7 @@ class Executor:
         prefetch: Decides how many attempts may wait for a slot. By default, none may.
         max_memory: Resident memory of the process, in bytes, above which no further attempt starts.
         async_topics: The topics whose jobs cannot start while the event loop is blocked.
+        burst: Run each job that has lost its worker repeatedly alone, so that another crash affects no other job.
     """
 
     def __init__(
@@ -54,6 +56,8 @@ class Executor:
         prefetch: Prefetch | None = None,
         max_memory: int | None = None,
         async_topics: Collection[str] = (),
+        *,
+        burst: bool = False,
     ) -> None:
         self._tracker = tracker
         self._reporter = tracker.reporter
@@ -63,6 +67,7 @@ class Executor:
         self.prefetch = prefetch or Prefetch()
         self._max_memory = max_memory
         self._async_topics = async_topics
+        self._burst = burst
         self._threads = DaemonThreadPool("handler")
         # Each attempt gets a copy of the context in which the queue was started.
         self._context = contextvars.copy_context()
@@ -97,7 +102,8 @@ class Executor:
     def capacity(self) -> Capacity:
         """Return how many more attempts can be submitted, and of which topics."""
         with self._condition:
-            quota = self.quota if self._admitting and self.healthy else 0
+            is_isolating = self._burst and any(map(self._must_run_alone, [*self._running, *self._waiting]))
+            quota = self.quota if self._admitting and self.healthy and not is_isolating else 0
             unavailable = self._held_topics()
             if self._loop.blocked:
                 unavailable.update(self._async_topics)
@@ -125,6 +131,12 @@ class Executor:
             admitted = self._admit()
         for attempt in attempts[len(accepted) :]:
             self._tracker.release(attempt, RETURNED)
+        self._launch(admitted)
+
+    def start_isolated(self) -> None:
+        """Start an attempt that must run alone, if the outcomes of all others have been written by now."""
+        with self._condition:
+            admitted = self._admit()
         self._launch(admitted)
 
     def wait_for_prefetched(self, timeout: float) -> None:
@@ -178,6 +190,8 @@ class Executor:
         overdue = []
         with self._condition:
             while self._waiting and now - self._waiting[0].submitted_at >= max_wait:
+                if self._must_run_alone(self._waiting[0]):
+                    break
                 overdue.append(self._waiting.popleft())
             self.quota += len(overdue)
         for attempt in overdue:
@@ -242,6 +256,9 @@ class Executor:
             attempt.given_up and (attempt.connecting or not self._waits_for_given_up) for attempt in self._running
         )
 
+    def _must_run_alone(self, attempt: Attempt) -> bool:
+        return self._burst and attempt.claim.requeues >= ISOLATED_REQUEUES and not attempt.given_up
+
     def _held_topics(self) -> set[str]:
         """Return the topics whose hold is not written yet, so that claims miss it. The caller holds the lock."""
         self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
@@ -251,6 +268,8 @@ class Executor:
         """Return the prefix of the newly claimed *attempts* that the worker keeps. The caller holds the lock."""
         if self._halted:
             return ()
+        if self._burst and (isolated := next(filter(self._must_run_alone, attempts), None)):
+            attempts = attempts[: attempts.index(isolated) + 1]
         if held := self._held_topics():  # the claim was sent before these holds
             attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
         if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
@@ -263,6 +282,8 @@ class Executor:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
         admitted: list[Attempt] = []
         while self._admitting and self._waiting and len(self._running) < self.slots:
+            if self._must_run_alone(self._waiting[0]) and len(self._tracker) > 1:
+                break
             attempt = self._waiting.popleft()
             if attempt.start():
                 self._running[attempt] = None

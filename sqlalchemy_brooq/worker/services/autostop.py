@@ -100,6 +100,8 @@ class RunOptions:
 
     If ``None``, the process may outlive the worker, so the handlers' jobs stay claimed until their leases expire.
     """
+    on_burst_error: Callable[[str], None] = lambda _: None
+    """Called with a message if a burst leaves a job behind that keeps killing its process."""
     on_created: Callable[[str], None] = lambda _: None
     """Called with the worker's name before the worker claims a job."""
     exited_workers: Callable[[], Collection[str]] = tuple
@@ -159,6 +161,7 @@ class AutoStop(Service):
         options = self._options
         if reason:
             self._executor.requeue_waiting()
+        self._executor.start_isolated()
         if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):
             return self.period
         started = time.monotonic()

@@ -9,11 +9,13 @@ from typing import Final
 
 from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
+from sqlalchemy_brooq.db.sql.leases import ISOLATED_REQUEUES
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
+from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.service import BatchSize, Service
-from sqlalchemy_brooq.worker.store import JobStore
+from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 
 RENEWALS_PER_LEASE: Final = 3
 LOCKED_RENEWALS_PER_LEASE: Final = 12
@@ -115,6 +117,7 @@ class Reaper(Service):
         period: Seconds between iterations.
         first_delay: The longest that a job waits after its second requeue, in seconds.
         exited_workers: Returns the names of workers whose process is known to have exited recently.
+        on_left_behind: Given only in a burst, and called for each job that is requeued with a delay.
     """
 
     name = "reaper"
@@ -127,9 +130,11 @@ class Reaper(Service):
         period: float,
         first_delay: float = 0.0,
         exited_workers: Callable[[], Collection[str]] = tuple,
+        on_left_behind: Callable[[ReapedJob], None] | None = None,
     ) -> None:
         super().__init__()
         self._first_delay = first_delay
+        self._on_left_behind = on_left_behind
         self._exited_workers = exited_workers
         self._expired_workers: set[str] = set()
         self.period = period
@@ -151,8 +156,11 @@ class Reaper(Service):
             self._had_outage = False
             return REAP_DELAY_AFTER_OUTAGE
         limit = self._batch_size.value
-        jobs = self._store.reap(self._max_requeues, limit, self._first_delay)
+        jobs = self._store.reap(self._max_requeues, limit, self._first_delay, burst=self._on_left_behind is not None)
         self._reporter.reaped(jobs)
+        for job in jobs:
+            if self._on_left_behind and job.state is JobState.PENDING and job.requeues > ISOLATED_REQUEUES:
+                self._on_left_behind(job)
         expired = self._store.cancel_expired(limit)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)

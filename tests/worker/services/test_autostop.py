@@ -89,12 +89,74 @@ def test_burst_waits_for_a_locked_job(engine: Engine, session: Session, topic: s
     assert (result.code, count_by_state(engine)) == (0, {"done": 1, "pending": 1})
 
 
-def test_burst_waits_for_the_delay_of_a_requeue(engine: Engine) -> None:
-    ids = add_jobs(engine, Job("mail.send", delay="1s"), Job("ordered", delay="1s"), Job("mail.bulk", delay="1d"))
-    run_sql(engine, "UPDATE job SET attempts = 2, requeues = 2")
+def lose_workers(engine: Engine, requeues: int) -> None:
+    """Give all jobs an expired lease, after as many earlier *requeues*."""
+    lease = "locked_by = 'gone', claimed_at = now(), locked_until = now()"
+    run_sql(engine, f"UPDATE job SET state = 'processing', attempts = {requeues + 1}, requeues = {requeues}, {lease}")
+
+
+def test_burst_runs_jobs_at_once_after_their_second_requeue(engine: Engine) -> None:
+    ids = add_jobs(engine, Job("mail.send"), Job("ordered"), Job("limited"))
+    lose_workers(engine, requeues=1)
+
+    assert burst(engine, "--lease=1h").code == 0
+    assert states(engine, ids) == ["done"] * 3
+
+
+@pytest.mark.parametrize("requeues", [2, 5])
+def test_burst_does_not_wait_for_a_requeued_job_that_snoozes(engine: Engine, requeues: int) -> None:
+    ids = add_jobs(engine, Job("snooze"), Job("mail.send"))
+    run_sql(engine, f"UPDATE job SET attempts = {requeues}, requeues = {requeues}")
 
     assert burst(engine).code == 0
-    assert states(engine, ids) == ["done", "done", "pending"]
+    assert states(engine, ids) == ["pending", "done"]
+
+
+def test_burst_without_a_supervisor_leaves_a_crashing_job_behind(engine: Engine) -> None:
+    crash, unserved = add_jobs(engine, Job("crash"), Job("unserved"))
+    lose_workers(engine, requeues=2)
+    add_jobs(engine, Job("mail.send"))
+    with start(engine, "--burst", "--lease=10m") as worker:
+        assert worker.process.wait(WAIT_TIMEOUT) == 1
+
+    assert count_by_state(engine) == {"pending": 2, "done": 1}
+    assert f"Error: crash {crash} has lost its worker 3 times" in worker.err
+    assert f"Error: unserved {unserved}" not in worker.err
+
+
+@pytest.mark.parametrize(
+    ("topic", "payload", "options"),
+    [
+        ("crash", {}, ["--processes=2", "--workers=3"]),
+        ("leave", {"code": 2}, ["--max-jobs=2"]),
+    ],
+)
+def test_burst_runs_the_jobs_beside_a_crashing_one(
+    engine: Engine, topic: str, payload: dict[str, int], options: list[str]
+) -> None:
+    (crash,) = add_jobs(engine, Job(topic, payload, priority=1))
+    others = add_jobs(engine, *(Job("mail.send", {"seconds": 0.5}) for _ in range(3)))
+    with start(engine, "--burst", "--lease=10m", *options) as worker:
+        assert worker.process.wait(WAIT_TIMEOUT) == 1
+
+    assert states(engine, [crash, *others]) == ["pending", "done", "done", "done"]
+    assert worker.err.count("Error: ") == worker.err.count(f"Error: {topic} {crash}") == 1
+
+
+def test_burst_ends_if_its_process_crashes_while_loading(engine: Engine) -> None:
+    Path("shop.py").write_text("import os; os.kill(os.getpid(), 9)")
+    with start(engine, "--burst", "--processes=2") as worker:
+        assert worker.process.wait(WAIT_TIMEOUT) == 1
+
+
+def test_burst_does_not_wait_for_jobs_that_the_database_rejects(engine: Engine) -> None:
+    add_jobs(engine, Job("mail.bulk"))
+    lose_workers(engine, requeues=0)
+    add_jobs(engine, Job("mail.bulk"), Job("mail.bulk", expires="1ms"), Job("mail.send"))
+    run_sql(engine, "ALTER TABLE job ADD CHECK (topic <> 'mail.bulk') NOT VALID")
+
+    assert burst(engine).code == 0
+    assert count_by_state(engine) == {"processing": 1, "pending": 2, "done": 1}
 
 
 def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
