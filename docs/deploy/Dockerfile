@@ -8,6 +8,8 @@ ENV PYTHONUNBUFFERED=1 \
     UV_PYTHON_DOWNLOADS=never \
     PATH=/srv/shop/.venv/bin:$PATH
 
+# An init process passes on signals from the first moment, and reaps the orphaned subprocesses of tasks.
+RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 RUN pip install --no-cache-dir uv
 WORKDIR /srv/shop
 
@@ -26,5 +28,5 @@ HEALTHCHECK --interval=15s --timeout=5s --start-period=30s \
     CMD ["python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:8090/healthz', timeout=4)"]
 
 # Write these as lists. Otherwise a shell runs the worker and does not pass SIGTERM on.
-ENTRYPOINT ["brooq-worker"]
+ENTRYPOINT ["tini", "--", "brooq-worker"]
 CMD ["run", "jobs:queue", "--log-format", "json"]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import os
+import signal
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -51,6 +53,9 @@ def main() -> None:
     # Jobs can contain characters that the locale cannot encode. What handlers print must reach a piped log at once.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)
+    # The kernel drops a signal without a handler if it is for PID 1, as in a container. Imitate the default action.
+    if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, lambda signum, _: os._exit(128 + signum))
 
 
 def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:

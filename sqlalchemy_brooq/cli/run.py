@@ -6,6 +6,7 @@ import gc
 import json
 import os
 import re
+import signal
 import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -50,6 +51,7 @@ from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
 from sqlalchemy_brooq.util.credentials import mask_secrets
+from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
@@ -231,6 +233,9 @@ def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
             import_module("watchfiles")
     arguments["command"] = [sys.executable, *sys.orig_argv[1:]]
     script = Path(__file__).parent / "supervisor" / "__main__.py"
+    signal.pthread_sigmask(
+        signal.SIG_BLOCK, STOP_SIGNALS
+    )  # until the supervisor has handlers, or PID 1 would lose them
     os.execv(sys.executable, [sys.executable, "-P", str(script), json.dumps(arguments)])  # noqa: S606
 
 
