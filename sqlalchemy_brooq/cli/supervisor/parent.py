@@ -345,7 +345,7 @@ class Supervisor:
             replica.process, self._replacement = self._replacement, None
             replica.restarts += 1
             log.error("%r %s; its replacement takes over", process, _describe_exit(code))
-        elif process.exit_reason in ("recycled", "finished", "kill"):
+        elif process.exit_reason in ("recycled", "finished", "kill") and (process.worker_names or not self._burst):
             self._on_planned_exit(process, replica, code)
         else:
             self._on_crash(process, replica, code)
@@ -376,10 +376,7 @@ class Supervisor:
         is_startup_error = code == _EXIT_USAGE or (code == _EXIT_FAILURE and not self._started) or self._burst
         fatal = process.exit_reason == "fatal" or (is_startup_error and not process.worker_names)
         if fatal and all(other.stopping for other in self._ready_processes()):
-            if self._started or code not in (
-                _EXIT_FAILURE,
-                _EXIT_USAGE,
-            ):  # otherwise the worker's own error message is enough
+            if self._started or code not in (_EXIT_FAILURE, _EXIT_USAGE):  # otherwise its own error is enough
                 log.error("%r %s and a restart would fail too; shutting down", process, _describe_exit(code))
             self._exit_code = max(code, _EXIT_FAILURE)
             self._stop_all()
