@@ -28,5 +28,5 @@ HEALTHCHECK --interval=15s --timeout=5s --start-period=30s \
     CMD ["python", "-c", "from urllib.request import urlopen; urlopen('http://127.0.0.1:8090/healthz', timeout=4)"]
 
 # Write these as lists. Otherwise a shell runs the worker and does not pass SIGTERM on.
-ENTRYPOINT ["tini", "--", "brooq-worker"]
+ENTRYPOINT ["tini", "-s", "--", "brooq-worker"]
 CMD ["run", "jobs:queue", "--log-format", "json"]

@@ -233,9 +233,8 @@ def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
             import_module("watchfiles")
     arguments["command"] = [sys.executable, *sys.orig_argv[1:]]
     script = Path(__file__).parent / "supervisor" / "__main__.py"
-    signal.pthread_sigmask(
-        signal.SIG_BLOCK, STOP_SIGNALS
-    )  # until the supervisor has handlers, or PID 1 would lose them
+    # As PID 1, the supervisor would lose a signal that arrives before it has installed its handlers.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     os.execv(sys.executable, [sys.executable, "-P", str(script), json.dumps(arguments)])  # noqa: S606
 
 
