@@ -41,5 +41,6 @@ jobs:
         run: |
           sudo apt-get update
           grep -v '^#' .ci/packages | xargs sudo apt-get install -y --no-install-recommends
+          .ci/get-promtool
       - run: python -m pip install tox
       - run: tox run -e ${{ matrix.environment }}

@@ -10,7 +10,26 @@ groups:
           severity: critical
         annotations:
           summary: No worker is running, or Prometheus reaches none.
-          description: Jobs are enqueued, but no worker runs them. Start a worker, or check the targets of Prometheus.
+          description: No job runs. Start a worker, see whether it waits for the database, or check the scrape targets.
+
+      # A worker reports the lateness of schedules, even without any, for as long as its database responds.
+      - alert: BrooqNoDatabase
+        expr: sum by (queue) (brooq_workers) > 0 unless count by (queue) (brooq_schedule_lateness_seconds)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Workers are running, but none of them reaches the database.
+          description: No job runs, and the alerts about waiting jobs cannot fire. The workers' logs have the error.
+
+      - alert: BrooqBacklogUnknown
+        expr: count by (queue) (brooq_jobs) unless count by (queue) (brooq_ready_oldest_age_seconds)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The query for the oldest ready job times out, so BrooqJobsWaitTooLong cannot fire.
+          description: The database is overloaded, or the table has many dead rows. Run brooq-worker check.
 
       # A paused topic reports an age of 0.
       - alert: BrooqJobsWaitTooLong
@@ -76,7 +95,9 @@ groups:
           description: There are too many jobs for the workers, or handlers have become slower.
 
       - alert: BrooqUnhealthy
-        expr: sum by (instance) (increase(brooq_http_requests_total{path="/healthz",code="503"}[5m])) > 0
+        expr: |
+          sum by (instance) (increase(brooq_http_requests_total{path="/healthz",code="503"}[5m])) > 0
+            or sum by (instance) (brooq_workers > 0 unless on (instance, queue) brooq_schedule_lateness_seconds)
         for: 5m
         labels:
           severity: warning

@@ -224,7 +224,8 @@ class SampleCache:
         """Replace the sample of *kind*."""
         # Copy on write, because scrapes read from another thread.
         self._samples = {**self._samples, kind: (self._clock(), sample)}
-        topics = frozenset(series[0] for _, latest in self._samples.values() for series in latest.values)
+        of_jobs = [latest for each, (_, latest) in self._samples.items() if each is not SampleKind.SCHEDULE_DELAYS]
+        topics = frozenset(series[0] for latest in of_jobs for series in latest.values)
         self.topics = topics if kind is SampleKind.TERMINAL_COUNTS else self.topics | topics
 
     def get(self, kind: SampleKind) -> tuple[float, Sample] | None:

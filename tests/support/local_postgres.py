@@ -8,8 +8,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
@@ -86,6 +86,19 @@ class LocalPostgres(EmbeddedPostgres):
             "--write-recovery-conf",
             "--no-sync",
         ]
+
+
+@contextmanager
+def frozen(server: LocalPostgres) -> Iterator[None]:
+    """Freeze all processes of *server*."""
+    processes = [server.pid, *_child_pids(server.pid)]
+    for process in processes:
+        os.kill(process, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for process in processes:
+            os.kill(process, signal.SIGCONT)
 
 
 def _child_pids(pid: int) -> list[int]:

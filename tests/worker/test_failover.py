@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Self
 
 import psycopg
@@ -25,7 +22,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
 from tests.support.handlers import sync_and_async
-from tests.support.local_postgres import LocalPostgres
+from tests.support.local_postgres import LocalPostgres, frozen
 from tests.support.queues import create_probe_table
 from tests.support.sync_async import QueueHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -296,17 +293,3 @@ def test_worker_leaves_unresponsive_primary(cluster: Cluster, engine: Engine) ->
             done = f"{DONE} AND topic = 'outside'"
             eventually(lambda: count(later, done) == 3, 15, "the listener is stuck")
             eventually(lambda: harness.is_healthy, 15, "a service is stuck")
-
-
-@contextmanager
-def frozen(server: LocalPostgres) -> Iterator[None]:
-    """Freeze all processes of *server*."""
-    children = Path(f"/proc/{server.pid}/task/{server.pid}/children").read_text().split()
-    processes = [server.pid, *map(int, children)]
-    for process in processes:
-        os.kill(process, signal.SIGSTOP)
-    try:
-        yield
-    finally:
-        for process in processes:
-            os.kill(process, signal.SIGCONT)

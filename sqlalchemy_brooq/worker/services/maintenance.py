@@ -30,7 +30,7 @@ from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
-from sqlalchemy_brooq.worker.service import BatchSize, Service
+from sqlalchemy_brooq.worker.service import FAILURE_THRESHOLD, BatchSize, Service
 
 MAINTENANCE_TIMEOUT: Final = 60.0
 """Seconds that a transaction may take, and therefore how long one service can delay the other."""
@@ -268,6 +268,7 @@ class Sampler(Service):
         self._transactions = transactions
         self._cache = cache
         self._clock = clock
+        self._handled = handled or ()
         self._known_topics = None if handled is None else set(handled)
         self._scraped_at = clock()
         self._intervals = dict(SAMPLE_INTERVALS)
@@ -298,7 +299,17 @@ class Sampler(Service):
             if errors.sqlstate(error) == errors.QUERY_CANCELED:
                 return None
             raise
-        return Sample(tuple(table), {tuple(labels): float(value or 0) for *labels, value in rows})
+        values = {tuple(labels): float(value or 0) for *labels, value in rows}
+        if kind is SampleKind.SCHEDULE_DELAYS:
+            # This cheap query has series even if the table is empty, so alerts can tell that the database responds.
+            values = {(topic,): 0.0 for topic in self._handled} | values
+        return Sample(tuple(table), values)
+
+    def recover(self) -> None:
+        """Remove the samples during an outage, so that the metrics show it. Take them all again once it is over."""
+        if self._failures >= FAILURE_THRESHOLD:
+            self._cache.clear()
+            self._due_at = dict.fromkeys(SampleKind, self._clock())
 
     def close(self) -> None:
         """Remove the samples from the metrics."""
