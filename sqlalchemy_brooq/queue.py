@@ -164,6 +164,7 @@ class Queue:
         """
         queue = Queue(None, self.config, metrics_registry=self.metrics.chosen_registry)
         queue._state.registry = self._state.registry.copy()
+        queue._state.original = self._state.original
         queue._state.app_context = self._state.app_context
         queue.bind(engine, config, **options)
         return queue

@@ -76,8 +76,11 @@ RESULT_DROPPED: Final = "result_dropped"
 """The key in ``meta`` that marks a job whose return value could not be stored."""
 HOOK_FOR: Final = "hook_for"
 """The key in ``meta`` that marks an ``on_failure`` job, and its replays, with the id of the job that has failed."""
-CELERY_MESSAGE: Final = "celery_message"
-"""The key in a payload or in ``meta`` that holds serialized arguments. No mask can match these, so they are hidden."""
+OPAQUE_KEY: Final = "celery_message"
+"""The key in a payload or in ``meta`` under which an extension stores serialized arguments.
+
+No mask can match inside that text, so it is always hidden. The value cannot change, because stored jobs have it.
+"""
 CANCEL_ATTRIBUTION: Final = "canceled"
 """The key in ``meta`` that says who canceled the job, and why."""
 REPLAY_ATTRIBUTION: Final = "enqueued"

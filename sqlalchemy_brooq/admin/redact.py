@@ -16,7 +16,7 @@ from uuid import UUID
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.models import OPTION_COLUMNS
 from sqlalchemy_brooq.models.attribution import Attribution
-from sqlalchemy_brooq.states import CELERY_MESSAGE
+from sqlalchemy_brooq.states import OPAQUE_KEY
 
 _View = TypeVar("_View", bound=Any)
 
@@ -52,7 +52,7 @@ class RawJson:
 
 
 class Redactor:
-    """Hides the values of masked fields, and the serialized arguments of Celery tasks.
+    """Hides the values of masked fields, and the serialized arguments under `OPAQUE_KEY`.
 
     Args:
         masks: Field names, matched case-insensitively at any depth. A dotted path such as ``card.number`` only matches
@@ -62,7 +62,7 @@ class Redactor:
 
     def __init__(self, masks: Iterable[str] = ()) -> None:
         self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in _to_list(masks))
-        self._applied = self._masks | {(CELERY_MESSAGE,)}
+        self._applied = self._masks | {(OPAQUE_KEY,)}
         if self.covers(["last_error"]) or self.covers(["errors", "error"]):
             self._applied |= _ERROR_MASKS
         self._lengths = {len(mask) for mask in self._applied}
@@ -87,7 +87,7 @@ class Redactor:
         if self.covers(parents):
             return RawJson(f'"{HIDDEN}"')
         parts, position = [], 0
-        may_match = self._masks or CELERY_MESSAGE in document.text
+        may_match = self._masks or OPAQUE_KEY in document.text
         for start, end in self._masked_spans(document.text, parents) if may_match else ():
             parts += [document.text[position:start], f'"{HIDDEN}"']
             position = end

@@ -145,7 +145,8 @@ def run_command(
     selection = _select_topics(group, pools, include, exclude)
     options = replace(selection, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
     if click.get_current_context().meta.get(IS_PROGRAM):
-        options = replace(options, exit_timer=ExitTimer())
+        has_extension = any(queue.registry.extensions for queue in group.queues)
+        options = replace(options, exit_timer=ExitTimer(), is_recyclable=has_extension)
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()
@@ -157,6 +158,8 @@ def run_command(
         if failure := group.lifespans.failure:  # its traceback is in the log
             raise CommandError(failure) from None
         raise
+    if options.recycling.is_set() and not supervised:
+        raise CommandError("a task has left this process unsafe for other jobs: use --processes to have it replaced")
     if not report.clean:
         raise CommandError(*_shutdown_problems(report))
 

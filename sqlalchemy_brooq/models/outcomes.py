@@ -31,6 +31,8 @@ class Outcome:
     """Whether the handler returned a value that could not be stored."""
     ended_by_step: bool = False
     """Whether a `StepFailed` or the timeout of a wait has ended the job, so that its replay repeats such failures."""
+    is_routine: bool = False
+    """Whether a failure is part of the task's normal work, such as polling, so that the log does not warn about it."""
     receiving: tuple[str, ...] = ()
     """The names of the messages that end the `delay` early."""
     hold: Literal["key", "topic"] | None = None

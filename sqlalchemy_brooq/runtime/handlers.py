@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from types import MappingProxyType
-from typing import Any, Final, NoReturn, Protocol, TypeVar, overload
+from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
@@ -44,6 +44,14 @@ class _TasksByTopic(dict[str, Any]):
         raise KeyError(f"no task has the topic {topic!r}{hint}")
 
 
+class Extension(NamedTuple):
+    """What `extension.register` has added to a registry."""
+
+    lifespan: Callable[[], Any]
+    topics: Mapping[str, object]
+    schedules: frozenset[str]
+
+
 class Registry:
     """The handlers and middleware of a queue."""
 
@@ -61,6 +69,7 @@ class Registry:
         """The schedules that are declared in code, by name."""
         self.lifespans: tuple[Callable[[], Any], ...] = ()
         """The lifespan functions, in order of registration."""
+        self.extensions: Mapping[str, Extension] = {}
 
     @property
     def has_transactional(self) -> bool:
@@ -74,6 +83,15 @@ class Registry:
         other.tasks = _TasksByTopic(self.tasks)
         return other
 
+    def replace_extension(self, name: str, new: Extension) -> None:
+        """Remove what the extension *name* has registered, and add the lifespan of *new*. The caller adds the rest."""
+        if old := self.extensions.get(name):
+            self.handlers = {topic: each for topic, each in self.handlers.items() if topic not in old.topics}
+            self.schedules = {key: each for key, each in self.schedules.items() if key not in old.schedules}
+            self.lifespans = tuple(each for each in self.lifespans if each != old.lifespan)
+        self.lifespans += (new.lifespan,)
+        self.extensions = {**self.extensions, name: new}
+
     def add(
         self,
         topic: str,
@@ -82,6 +100,7 @@ class Registry:
         config: Config,
         *,
         is_task: bool,
+        lock_topic: str | None = None,
         **tick_keywords: Any,
     ) -> None:
         """Register *function* as the handler of *topic*. The handler of a task wraps the task's function.
@@ -107,7 +126,7 @@ class Registry:
                 [f"interrupt: 'raise' has no effect on {topic!r}, which is async and is canceled; remove it"]
             )
         return_type = ReturnType(functools.partial(result_annotation, function))
-        handler = Handler(topic, function, resolved, is_async, is_task, return_type=return_type)
+        handler = Handler(topic, function, resolved, is_async, is_task, return_type=return_type, lock_topic=lock_topic)
         handler = _with_middleware(handler, self._middleware)
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:
@@ -121,10 +140,6 @@ class Registry:
             for parameter in get_signature(function).parameters.values():
                 classes = union_classes(evaluate_annotation(parameter.annotation, function))
                 self.session_classes.update(cls for cls in classes if is_subclass(cls, Session, AsyncSession))
-
-    def share_rate_limit(self, topic: str, other: str) -> None:
-        """Make *topic* spend the tokens of the topic *other*, which has the same ``rate_limit``."""
-        self.handlers = MappingProxyType({**self.handlers, topic: replace(self.handlers[topic], lock_topic=other)})
 
     def add_schedule(self, schedule: Schedule, job_options: Mapping[str, str]) -> None:
         """Declare *schedule*, or raise `RegistrationError` if its name is taken."""

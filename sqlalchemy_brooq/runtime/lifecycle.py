@@ -7,9 +7,10 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
@@ -40,6 +41,9 @@ from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
 
+running_queue: Final = ContextVar["QueueState | None"]("brooq_queue", default=None)
+"""The queue whose handler is running."""
+
 
 class QueueState:
     """The settings, handlers, database and worker of a `Queue`. Other modules get it with `queue_state`.
@@ -61,6 +65,8 @@ class QueueState:
         self.config = config
         self.metrics = _create_metrics(metrics_registry)
         self.registry = Registry()
+        self.original = self
+        """The queue of which this one is a copy, or else this queue."""
         self.worker: Worker | None = None
         self.is_closed = False
         self.last_report = StopReport(0, 0)
@@ -246,6 +252,7 @@ class QueueState:
     def _start_worker(self, lifespans: Lifespans, options: RunOptions, is_canceled: Callable[[], bool]) -> Worker:
         context = lifespans.enter(self.registry.lifespans, is_canceled)
         context.run(current_queue_name.set, options.queue_name)
+        context.run(running_queue.set, self)
         loop = lifespans.loop.loop
         worker = context.run(  # the handlers inherit the context in which the worker is created
             Worker,

@@ -27,6 +27,7 @@ from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
 from sqlalchemy_brooq.producer.orm.session import get_connection
 from sqlalchemy_brooq.queue import Queue, queue_state
+from sqlalchemy_brooq.runtime.lifecycle import running_queue
 from sqlalchemy_brooq.runtime.lifespans import Lifespans
 from sqlalchemy_brooq.testing.connection import AnyEngine, get_engine, route_engines
 from sqlalchemy_brooq.testing.faults import apply_faults
@@ -221,6 +222,7 @@ def worker_factory(
                 lifespans = Lifespans(HandlerLoop())
             try:
                 context = lifespans.enter(functions)
+                context.run(running_queue.set, state)
                 # The handlers inherit the context in which the worker is created.
                 yield lambda hook: context.run(InlineWorker, queue, shared, run, hook, topics, lifespans.check)
             finally:

@@ -122,6 +122,7 @@ class Worker:
         self._limited = limited
         reporter = EventReporter(metrics)
         self._tracker = AttemptTracker(self.name, reporter, dispatcher_wakeup, self._resolver_wakeup, limited)
+        self._tracker.recycling = options.recycling if options.is_recyclable else None
 
         serializer = json_serializer(self._engine.dialect)
         sessions = database.sessions(self._engine), database.async_sessions()

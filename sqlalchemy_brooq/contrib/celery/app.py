@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any
 
 import celery
-from celery import signals
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq import extension
+from sqlalchemy_brooq.contrib.celery import internals, process
 from sqlalchemy_brooq.contrib.celery.beat import Beat
 from sqlalchemy_brooq.contrib.celery.limits import rate_limit
 from sqlalchemy_brooq.contrib.celery.revoking import Control
 from sqlalchemy_brooq.contrib.celery.routing import Routing, limited_topic, pool_name, queue_topic, task_topic
 from sqlalchemy_brooq.contrib.celery.running import handle_message
 from sqlalchemy_brooq.contrib.celery.sending import AS_GIVEN, AnySession, Sender
-from sqlalchemy_brooq.queue import queue_state
-from sqlalchemy_brooq.states import CELERY_MESSAGE
 
 
 class Celery(celery.Celery):
@@ -57,18 +54,18 @@ class Celery(celery.Celery):
             raise TypeError(f"queue must be a Queue, got {type(queue).__name__}; Celery's queues go into queues=")
         self._queue = queue
         self._routing = Routing(self, queues, priorities)
-        self._sender = Sender(queue, self._routing)
+        self._producer = extension.Producer(queue)
+        self._sender = Sender(self._producer, self._routing)
         self._beat = Beat(self, self._routing, self._sender)
-        self._registered: dict[str, tuple[str, str | None]] = {}  # the queue and the rate limit of each topic
-        self._scheduled: set[str] = set()
-        self._sender.check_engine()
+        self._producer.check_engine()
         super().__init__(*args, **options)
 
     def in_transaction(self, session: AnySession) -> AbstractContextManager[None]:
         """Return a context manager in which calls of tasks add their jobs to *session*. It does not commit.
 
-        It applies to the current thread or asyncio task, but not to a task's ``retry``. A call for a queue on the
-        broker raises `ConfigError`. If the session is closed without a commit or a rollback, a warning names the tasks.
+        It applies to the current thread or asyncio task, but not to the calls that Celery makes itself: a retry, a
+        beat entry, a link, or the next part of a chain or a chord. A call for a queue on the broker raises
+        `ConfigError`. If the session is closed without a commit or a rollback, a warning names the tasks.
 
         Args:
             session: A ``Session``, ``scoped_session`` or ``AsyncSession``.
@@ -82,61 +79,63 @@ class Celery(celery.Celery):
         """Register the tasks and the entries of ``beat_schedule`` with the queue, and return it.
 
         Only workers and tests need this. It first imports the modules in ``include``, ``imports`` and
-        ``autodiscover_tasks``. Another call registers what has been added since.
+        ``autodiscover_tasks``. Another call registers what has been added since. If the queue has the tasks of another
+        `Celery`, they are replaced.
 
         Raises:
             ConfigError: A setting, a task or a beat entry cannot work.
             RegistrationError: A native task has the topic of a Celery task, or the queue was started.
         """
         internals.import_tasks(self)
-        self._sender.check_engine()
+        self._producer.check_engine()
         self._routing.check_settings()
         schedules = self._beat.schedules()
-        if not self._registered:
-            self._queue.lifespan(self._run_process)
-        for queue in self._routing.queues:
-            self._register(queue_topic(queue), queue)
-        for name, task in self.tasks.items():
-            usual = self._routing.usual_queue(name)
-            if usual in self._routing.queues:  # raise now what each call would raise
-                self._routing.check_job(name, {"serializer": task.serializer, "priority": task.priority})
-            rate = rate_limit(task)
-            self._register(task_topic(name), self._routing.serving_queue(usual), rate)
-            for queue in self._routing.queues if rate else ():  # the usual one too, in case the route has changed
-                topic = limited_topic(name, queue)
-                self._register(topic, queue, rate)
-                queue_state(self._queue).registry.share_rate_limit(topic, task_topic(name))
-        for schedule in schedules:
-            if schedule.name not in self._scheduled:
-                self._queue.schedule(schedule)
-                self._scheduled.add(schedule.name)
+        extension.register(self._queue, "Celery", self._handle, self._run_process, self._topics(), schedules)
         return self._queue
 
     def send_task(self, name: str, *args: Any, **options: Any) -> Any:
         """Call the task *name*, like ``celery.Celery.send_task``. All other ways to call a task use this one."""
         self._routing.check_settings()
-        options[AS_GIVEN] = {key: options.get(key) for key in ("countdown", "expires", "argsrepr", "kwargsrepr")}
+        given = ("countdown", "expires", "argsrepr", "kwargsrepr", "parent_id")
+        options[AS_GIVEN] = {key: options.get(key) for key in given}
         return super().send_task(name, *args, **options)
 
-    def _register(self, topic: str, queue: str, rate: str | None = None) -> None:
-        if topic not in self._registered:
-            self._queue.register(topic, self._handle, pool=pool_name(queue), attempt_timeout="never", rate_limit=rate)
-            self._registered[topic] = queue, rate
-        elif self._registered[topic] != (queue, rate):
-            problem = f"name: two tasks or queues have the topic {topic!r}, but differ in their queue or rate_limit"
-            raise brooq.ConfigError([f"{problem}; rename one"])
+    def connection_for_write(self, url: str | None = None, **options: Any) -> Any:
+        """Return a lazy connection to the broker, like ``celery.Celery.connection_for_write``."""
+        if not (url or self._routing.has_broker):
+            url = "amqp://localhost"  # Celery's default. Each call creates a connection, and kombu would warn.
+        return super().connection_for_write(url, **options)
+
+    def _topics(self) -> dict[str, extension.Topic]:
+        topics = {queue_topic(queue): extension.Topic(pool_name(queue)) for queue in self._routing.queues}
+
+        def add(name: str, topic: extension.Topic) -> None:
+            if topics.setdefault(name, topic) != topic:
+                problem = f"name: two tasks or queues have the topic {name!r}, but differ in their queue or rate_limit"
+                raise brooq.ConfigError([f"{problem}; rename one"])
+
+        for name, task in self.tasks.items():
+            usual = self._routing.usual_queue(name)
+            if usual in self._routing.queues:  # raise now what each call would raise
+                self._routing.check_job(name, {"serializer": task.serializer, "priority": task.priority})
+            rate = rate_limit(task)
+            add(task_topic(name), extension.Topic(pool_name(self._routing.serving_queue(usual)), rate))
+            for queue in self._routing.queues if rate else ():  # the usual one too, in case the route has changed
+                add(limited_topic(name, queue), extension.Topic(pool_name(queue), rate, task_topic(name)))
+        return topics
 
     def _handle(self, claim: brooq.Claim) -> None:
-        self.set_current()  # it is local to the thread
-        if CELERY_MESSAGE in claim.payload:
-            handle_message(self, self._sender, claim)
+        job = extension.RunningJob(claim)
+        process.prepare_thread(self)
+        if job.owns_process:
+            internals.forbid_waiting_for_results()
+        if extension.OPAQUE_KEY in claim.payload:
+            handle_message(self, self._sender, job)
         else:
-            self._beat.handle_tick(claim)
+            process.call_in_new_thread(self, lambda: self._beat.handle_tick(claim))
 
     def _run_process(self) -> Iterator[None]:
-        self.set_default()  # for the threads that tasks start
-        signals.worker_process_init.send(sender=None)
-        try:
+        with process.running(self):
+            process.report_differences(self, self._queue.config)
+            self._beat.warn_about_lost_entries()
             yield
-        finally:
-            signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import hashlib
+import logging
 from collections.abc import Collection, Mapping
 from datetime import UTC, timedelta
+from functools import partial
 from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from celery.schedules import crontab, schedule
+from sqlalchemy import update
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_topic
+from sqlalchemy_brooq.contrib.celery.routing import MAX_NAME_LENGTH, PRIORITIES, Routing, queue_of, queue_topic
 from sqlalchemy_brooq.contrib.celery.sending import Destination, Sender
-from sqlalchemy_brooq.states import PRIORITIES
+
+log = logging.getLogger("sqlalchemy_brooq.celery")
 
 _ENTRY: Final = "beat_entry"
 """The key in the payload of a tick that names its entry."""
@@ -39,6 +44,16 @@ class Beat:
                 raise brooq.ConfigError([f"beat_schedule: entry {name!r}: {error}"]) from None
         return schedules
 
+    def warn_about_lost_entries(self) -> None:
+        """Warn about the entries that will not run."""
+        if scheduler := internals.custom_scheduler(self._app):
+            message = "beat_scheduler: the entries that %s keeps will not run; only those in beat_schedule do"
+            log.warning(message, scheduler)
+        for name, entry in self._entries().items():
+            if entry["task"] not in self._app.tasks:
+                message = "beat_schedule: entry %r calls the task %r, which this worker does not know; is it imported?"
+                log.warning(message, _schedule_name(name), entry["task"])
+
     def handle_tick(self, claim: brooq.Claim) -> None:
         """Call the task of an entry. Its job commits together with the end of the tick, so there is exactly one."""
         name, tick = claim.payload[_ENTRY], claim.scheduled_at or claim.created_at
@@ -55,7 +70,7 @@ class Beat:
         options["headers"] = {**(options.get("headers") or {}), "celery_beat_task": True}
         if isinstance(options.get("expires"), int | float):  # the tick may have waited for a worker
             options["expires"] -= max((claim.claimed_at - claim.created_at).total_seconds(), 0)
-        with self._sender.sending_to(Destination(chain=claim.chain)):
+        with self._sender.sending_to(Destination(chain=partial(_chain, claim), ignores_sessions=True)):
             if task := self._app.tasks.get(entry["task"]):
                 task.apply_async(args, kwargs, **options)
             else:
@@ -77,7 +92,8 @@ class Beat:
         topic = queue_topic(self._routing.serving_queue(queue_of(options)))
         # A tick only enqueues the task, so it should not wait behind the other jobs of its topic.
         priority = PRIORITIES[-1]
-        return brooq.Schedule(name, topic, {_ENTRY: name, "task": task}, priority=priority, **self._timing(entry))
+        payload = {_ENTRY: name, "task": task}
+        return brooq.Schedule(_schedule_name(name), topic, payload, priority=priority, **self._timing(entry))
 
     def _timing(self, entry: Mapping[str, Any]) -> dict[str, Any]:
         """Return the keywords of `Schedule` for an entry. A subclass or a ``nowfun`` could be due at any time."""
@@ -100,6 +116,21 @@ class Beat:
         if not zone and not self._app.conf.enable_utc:
             raise brooq.ConfigError(["timezone: must be set if enable_utc is off, because hosts may differ"])
         return str(zone or UTC)
+
+
+def _chain(tick: brooq.Claim, job: brooq.Job) -> None:
+    """Enqueue the *job* of an entry's task, and make it the schedule's last job, whose state operators see."""
+    tick.chain(job)
+    statement = update(brooq.Schedule).filter_by(last_job_id=tick.id).values(last_job_id=job.id)
+    tick.on_success(lambda session: session.execute(statement, execution_options={"synchronize_session": False}))
+
+
+def _schedule_name(entry_name: str) -> str:
+    """Return a valid name for the schedule of an entry. Celery names an entry by its signature, which can be long."""
+    if len(entry_name) <= MAX_NAME_LENGTH and entry_name.isprintable():
+        return entry_name
+    digest = hashlib.sha256(entry_name.encode()).hexdigest()
+    return f"{ascii(entry_name)[1:100]}... {digest[:16]}"
 
 
 def _restricts_both_days(timing: object) -> bool:

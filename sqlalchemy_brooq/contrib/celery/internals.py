@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from billiard.einfo import ExceptionInfo
-from celery import signals, states
+from celery import Task, _state, result, signals, states
 from celery.app import amqp, trace
 from celery.app.task import Context
 from celery.backends.base import DisabledBackend
+from celery.backends.database import DatabaseBackend
 from celery.backends.rpc import RPCBackend
-from celery.beat import BeatLazyFunc
+from celery.beat import BeatLazyFunc, PersistentScheduler, Scheduler
 from celery.exceptions import Reject, TimeLimitExceeded
 from celery.utils.time import rate
 
 Request = dict[str, Any]
 """The attributes of ``task.request``."""
+
+_forbids_waiting: Final = ContextVar("brooq_celery_forbids_waiting", default=False)
 
 
 class AMQP(amqp.AMQP):
@@ -86,14 +90,45 @@ def run_task(task: Any, request: Request) -> Trace:
     arguments = request["id"], request["args"], request["kwargs"], request
     try:
         # Looked up in the module each time, because Sentry patches it.
-        result = trace.trace_task(task, *arguments, app=task.app, hostname=request["hostname"])
+        traced = trace.trace_task(task, *arguments, app=task.app, hostname=request["hostname"])
     except Reject as error:  # from a hook
         return Trace(states.REJECTED, error, is_reported=False)
-    if result.info is None:
+    if traced.info is None:
         return Trace(states.SUCCESS)
-    has_tracer_failed = result.runtime == 0.0  # as when the result backend is down
-    is_reported = result.info.state != states.REJECTED and not has_tracer_failed
-    return Trace(result.info.state, result.info.retval, is_reported)
+    has_tracer_failed = traced.runtime == 0.0  # as when the result backend is down
+    is_reported = traced.info.state != states.REJECTED and not has_tracer_failed
+    return Trace(traced.info.state, traced.info.retval, is_reported)
+
+
+def forbid_waiting_for_results() -> None:
+    """Make ``AsyncResult.get`` raise in the current context, as it does in Celery's worker.
+
+    Celery has one flag for the process, which ``allow_join_result`` clears and restores. With threads, a chord would
+    see the value of another task, so that module gets a context variable instead.
+    """
+    _state._set_task_join_will_block(True)  # noqa: SLF001 - keeps the Redis backend from subscribing to each call
+    vars(result).update(task_join_will_block=_forbids_waiting.get, _set_task_join_will_block=_forbids_waiting.set)
+    _forbids_waiting.set(True)
+
+
+def pool_connections(backend: Any) -> Callable[[], None]:
+    """Have a database *backend* keep its connections, as it does after a fork. Return a function that closes them."""
+    if not isinstance(backend, DatabaseBackend):
+        return lambda: None
+    # In older versions, all backends share one manager, which is the default argument of this method.
+    manager = getattr(backend, "session_manager", None) or DatabaseBackend.ResultSession.__defaults__[0]
+    manager.forked = True
+
+    def close() -> None:
+        for engine in list(manager._engines.values()):  # noqa: SLF001
+            engine.dispose()
+
+    return close
+
+
+def use_backend(app: Any, backend: Any) -> None:
+    """Use *backend* in the current thread. Celery would create one for each thread, with connections of its own."""
+    app._backend = backend  # noqa: SLF001
 
 
 def report_received(task: Any, request: Request) -> None:
@@ -114,10 +149,11 @@ def report_failure(task: Any, request: Request, error: Exception) -> None:
         info = ExceptionInfo()
     task.request_stack.push(context)
     try:
-        details = {"args": context.args, "kwargs": context.kwargs, "traceback": error.__traceback__, "einfo": info}
-        signals.task_failure.send(sender=task, task_id=context.id, exception=error, **details)
         if isinstance(error, TimeLimitExceeded):
             task.on_failure(error, context.id, context.args, context.kwargs, info)
+            task.after_return(states.FAILURE, error, context.id, context.args, context.kwargs, None)
+        details = {"args": context.args, "kwargs": context.kwargs, "traceback": error.__traceback__, "einfo": info}
+        signals.task_failure.send(sender=task, task_id=context.id, exception=error, **details)
     finally:
         task.request_stack.pop()
 
@@ -127,6 +163,12 @@ def report_revoked(task: Any, request: Request, *, expired: bool) -> None:
     context, reason = Context(request), "expired" if expired else "revoked"
     task.backend.mark_as_revoked(context.id, reason, request=context, store_result=_stores_errors(task, request))
     signals.task_revoked.send(sender=task, request=context, terminated=False, signum=None, expired=expired)
+
+
+def store_error(task: Any, request: Request, error: Exception) -> None:
+    """Store *error* as the result of *task*, unless it has succeeded. Unlike `report_failure`, call nothing."""
+    if _stores_errors(task, request) and stored_state(task.backend, request["id"]) not in (None, states.SUCCESS):
+        task.backend.store_result(request["id"], error, states.FAILURE, request=Context(request))
 
 
 def store_revoked(backend: Any, task_id: str) -> None:
@@ -149,6 +191,13 @@ def needs_cleanup(app: Any) -> bool:
     """Return whether beat would schedule ``celery.backend_cleanup``."""
     backend = app.backend
     return bool(app.conf.result_expires) and not (isinstance(backend, DisabledBackend) or backend.supports_autoexpire)
+
+
+def custom_scheduler(app: Any) -> Any:
+    """Return the setting ``beat_scheduler``, or ``None`` for Celery's own, which only read ``beat_schedule``."""
+    scheduler = app.conf.beat_scheduler
+    is_builtin = scheduler in (PersistentScheduler, Scheduler) or str(scheduler).startswith("celery.beat")
+    return None if is_builtin else scheduler
 
 
 def has_rpc_backend(app: Any) -> bool:
@@ -174,9 +223,22 @@ def import_tasks(app: Any) -> None:
     app.finalize()
 
 
-def tasks_per_second(rate_limit: str | float | None) -> float:
-    """Parse Celery's ``rate_limit``. Zero means no limit."""
-    return float(rate(rate_limit))
+def may_add_arguments(task: Any) -> bool:
+    """Return whether the class of *task* or a decorator could pass arguments of its own before those of a call."""
+    has_own_call = any("__call__" in vars(cls) for cls in type(task).__mro__ if cls not in Task.__mro__)
+    return has_own_call or hasattr(getattr(task, "_orig_run", task.run), "__wrapped__")  # autoretry_for adds none
+
+
+def time_limits(task: Any, request: Request | None = None) -> list[float | None]:
+    """Return the hard and the soft limit in seconds: those of the call in *request*, or else those of *task*."""
+    hard, soft = (request or {}).get("timelimit") or (None, None)
+    conf = task.app.conf  # older versions leave the defaults to the worker
+    return [hard or task.time_limit or conf.task_time_limit, soft or task.soft_time_limit or conf.task_soft_time_limit]
+
+
+def tasks_per_second(task: Any) -> float:
+    """Return the ``rate_limit`` of *task* as a number. Zero means no limit."""
+    return 0.0 if task.app.conf.worker_disable_rate_limits else float(rate(task.rate_limit))
 
 
 def evaluate_beat_argument(value: Any) -> Any:

@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import inspect
 import json
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
 from kombu import serialization
 
-from sqlalchemy_brooq.contrib.celery.internals import Request, hostname
-from sqlalchemy_brooq.errors import PayloadError
-from sqlalchemy_brooq.payload.jsonb import to_jsonb
-from sqlalchemy_brooq.states import CELERY_MESSAGE
-from sqlalchemy_brooq.util.signatures import POSITIONAL
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq.extension import OPAQUE_KEY, to_jsonb
 
 TASK_ID: Final = "celery_task_id"
 """The key in the payload by which ``revoke`` finds a job."""
@@ -55,8 +52,8 @@ class Message:
     @classmethod
     def from_payload(cls, payload: Any) -> Self:
         """Read the result of `to_payload`."""
-        parts = payload[CELERY_MESSAGE]
-        shown = {key: value for key, value in payload.items() if key not in (_TASK, TASK_ID, _QUEUE, CELERY_MESSAGE)}
+        parts = payload[OPAQUE_KEY]
+        shown = {key: value for key, value in payload.items() if key not in (_TASK, TASK_ID, _QUEUE, OPAQUE_KEY)}
         return cls(payload[_TASK], payload[TASK_ID], payload[_QUEUE], parts["arguments"], parts["options"], shown)
 
     def with_shown_arguments(self, task: Any) -> Self:
@@ -67,16 +64,16 @@ class Message:
         shown = {**_name_positional(task, args, kwargs), **kwargs}
         try:
             to_jsonb(shown, None, "the arguments")
-        except PayloadError:
+        except brooq.PayloadError:
             return self
         return replace(self, shown=shown)
 
     def to_payload(self) -> dict[str, Any]:
         """Return the payload of a job."""
         parts = {"arguments": self.arguments, "options": self.options}
-        return {**self.shown, _TASK: self.task, TASK_ID: self.task_id, _QUEUE: self.queue, CELERY_MESSAGE: parts}
+        return {**self.shown, _TASK: self.task, TASK_ID: self.task_id, _QUEUE: self.queue, OPAQUE_KEY: parts}
 
-    def to_request(self, *, redelivered: bool = False) -> Request:
+    def to_request(self, *, redelivered: bool = False) -> internals.Request:
         """Return the request that Celery's worker would build."""
         args, kwargs = _loads(self.arguments)
         headers, properties, canvas = _loads(self.options)
@@ -95,19 +92,29 @@ class Message:
             "reply_to": properties.get("reply_to"),
             "correlation_id": properties.get("correlation_id"),
             "delivery_info": delivery_info,
-            "hostname": hostname(),
+            "hostname": internals.hostname(),
             "is_eager": False,
         }
 
 
 def _name_positional(task: Any, args: list[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-    if task is not None:
-        with suppress(TypeError, ValueError):
-            signature = inspect.signature(task.run)
-            signature.bind(*args, **kwargs)  # fails if a decorator adds an argument, which would shift the names
-            names = [name for name, parameter in signature.parameters.items() if parameter.kind in POSITIONAL]
-            return dict(zip(names, args, strict=False))
-    return {}
+    """Return *args* by name, or nothing if the names are uncertain: under a wrong name, a value would miss its mask."""
+    if task is None:
+        return {}
+    signature = inspect.signature(task.run)
+    may_be_shifted = internals.may_add_arguments(task) and _accepts(signature, [None, *args], kwargs)
+    if may_be_shifted or not _accepts(signature, args, kwargs):
+        return {}
+    names = [name for name, each in signature.parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    return dict(zip(names, args, strict=False))
+
+
+def _accepts(signature: inspect.Signature, args: list[Any], kwargs: dict[str, Any]) -> bool:
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def _hide_signature(value: dict[str, Any]) -> dict[str, Any]:

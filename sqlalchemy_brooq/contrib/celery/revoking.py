@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Any
 
 from celery import states
@@ -11,8 +10,6 @@ from celery.app import control
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, TASK_ID
-from sqlalchemy_brooq.db.connection import short_transaction
-from sqlalchemy_brooq.db.sql.steps import update_unfinished
 
 
 class Control(control.Control):
@@ -23,12 +20,12 @@ class Control(control.Control):
         if terminate:
             raise brooq.ConfigError(["terminate: a running task cannot be killed; revoke it without terminate=True"])
         task_ids = [str(each) for each in task_id] if isinstance(task_id, list | tuple | set) else [str(task_id)]
-        with short_transaction(self.app._sender.engine()) as connection:  # noqa: SLF001
-            jobs = connection.execute(update_unfinished(TASK_ID, task_ids), {"json": json.dumps({REVOKED: True})})
-            for job in jobs.all():
+        producer = self.app._producer  # noqa: SLF001
+        with producer.begin() as connection:
+            for job_id, state, meta in producer.update_meta(connection, {REVOKED: True}, key=TASK_ID, values=task_ids):
                 # The worker would treat a running task as hung if its job were canceled, and end its process.
-                if not (job.state == brooq.JobState.PROCESSING and json.loads(job.meta).get(STARTED)):
-                    brooq.cancel(connection, job.id, reason="revoked")
+                if not (state is brooq.JobState.PROCESSING and meta.get(STARTED)):
+                    brooq.cancel(connection, job_id, reason="revoked")
         for each in task_ids:  # also for a task that has no job yet
             if internals.stored_state(self.app.backend, each) in (states.PENDING, states.RETRY):
                 internals.store_revoked(self.app.backend, each)

@@ -11,10 +11,12 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from sqlalchemy_brooq import ConfigError
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.errors import ConfigError
-from sqlalchemy_brooq.states import MAX_NAME_LENGTH, PRIORITIES
 
+PRIORITIES: Final = range(-2, 3)
+MAX_NAME_LENGTH: Final = 255
+"""The maximum length of a topic, and of the name of a schedule."""
 _INVALID_IN_TOPIC: Final = re.compile(r"[^a-z0-9._-]")
 _INVALID_IN_POOL: Final = re.compile(r"[^\w.-]")
 
@@ -111,10 +113,6 @@ class Routing:
         if serializer != "json":
             raise ConfigError([f"serializer: {name} has {serializer!r}; set it, or task_serializer, to 'json'"])
         self.priority(name, options.get("priority"))
-        task = self.find_task(name)
-        for option in ("time_limit", "soft_time_limit"):
-            if options.get(option) not in (None, getattr(task, option, None)):
-                raise ConfigError([f"{option}: cannot be set for one call; set it on the task {name}"])
 
 
 def queue_of(options: Mapping[str, Any]) -> str | None:
@@ -125,7 +123,7 @@ def queue_of(options: Mapping[str, Any]) -> str | None:
 
 def has_rate_limit(task: Any) -> bool:
     """Return whether *task*, which is ``None`` if this process does not know it, has a rate limit."""
-    return task is not None and internals.tasks_per_second(task.rate_limit) > 0
+    return task is not None and internals.tasks_per_second(task) > 0
 
 
 def task_topic(name: str) -> str:

@@ -6,6 +6,9 @@ retry. The claim returns ``meta``, so reading it costs no statement. A replay do
 
 from __future__ import annotations
 
+import json
+from collections.abc import Callable
+from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -16,50 +19,52 @@ from celery import signals, states
 from celery.exceptions import (
     MaxRetriesExceededError,
     NotRegistered,
+    Retry,
     SoftTimeLimitExceeded,
     TimeLimitExceeded,
     WorkerLostError,
 )
-from sqlalchemy.exc import DBAPIError
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, call_within_limits, time_limits
+from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, call_within_limits
 from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
+from sqlalchemy_brooq.contrib.celery.process import call_in_new_thread
 from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, limited_topic, queue_topic
 from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Sender
-from sqlalchemy_brooq.db.errors import format_error, is_transient
-from sqlalchemy_brooq.db.sql.steps import renewed_attempts
-from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED, Outcome
-from sqlalchemy_brooq.states import CELERY_MESSAGE, HOOK_FOR, Event
-from sqlalchemy_brooq.util.forks import ExitIfForked
-from sqlalchemy_brooq.worker.execution.retry import Decided
-from sqlalchemy_brooq.worker.execution.steps import open_attempt
+from sqlalchemy_brooq.extension import OPAQUE_KEY, ExitIfForked, RunningJob, ThreadFuture
+
+_MAX_CRASHES: Final = 3
+"""How often the process of a task with ``acks_late`` may die, unless ``max_requeues`` is set."""
+_STORE_TIMEOUT: Final = 2.0
+"""Seconds that the end of a task at its time limit waits for the result backend."""
 
 _NEXT_JOB: Final = "celery_next_job"
 """The key in ``meta`` with the payload of a retry that needs a new job."""
+_CRASHES: Final = "celery_crashes"
+"""The key in ``meta`` that counts the leases which have expired while the task ran."""
+_REQUEUES: Final = "celery_requeues"
+"""The key in ``meta`` with the job's ``requeues`` when the task last started. A deploy does not increase them."""
 
 
-def handle_message(app: Any, sender: Sender, claim: brooq.Claim) -> None:
-    """Run the task of *claim*. If this is the ``on_failure`` job of such a job, report how that has ended."""
+def handle_message(app: Any, sender: Sender, job: RunningJob) -> None:
+    """Run the task of *job*. If this is the ``on_failure`` job of such a job, report how that has ended."""
+    claim = job.claim
     message = Message.from_payload(claim.payload)
     task = app.tasks.get(message.task)
-    meta = claim_state(claim).read_meta()
-    if HOOK_FOR in meta:
-        with sender.sending_to(Destination()):
-            for job in claim.parents():
-                _report_end(app, message, job)
-    elif _NEXT_JOB in meta:  # an earlier attempt has run the task, but could not write its outcome
-        retry = Message.from_payload(meta[_NEXT_JOB])
+    if job.is_hook:
+        for parent in claim.parents():
+            _report(app, sender, partial(_report_end, app, message, parent))
+    elif _NEXT_JOB in job.meta:  # an earlier attempt has run the task, but could not write its outcome
+        retry = Message.from_payload(job.meta[_NEXT_JOB])
         request = retry.to_request()
         claim.chain(sender.to_call(retry, request, request["properties"], {}).to_job())
     elif task is None:
         error = NotRegistered(message.task)
         signals.task_unknown.send(sender=app, name=message.task, id=message.task_id, message=None, exc=error)
-        _decide(Event.DEAD, error)
+        job.fail(error)
     else:
-        execution = Execution(task, message, claim)
+        execution = Execution(task, message, job, sender)
         with sender.sending_to(Destination(task=execution)):
             execution.run()
 
@@ -67,36 +72,35 @@ def handle_message(app: Any, sender: Sender, claim: brooq.Claim) -> None:
 class Execution:
     """One attempt at the job of a task."""
 
-    def __init__(self, task: Any, message: Message, claim: brooq.Claim) -> None:
-        meta = claim_state(claim).read_meta()
+    def __init__(self, task: Any, message: Message, job: RunningJob, sender: Sender) -> None:
         self._task = task
-        self._claim = claim
-        self._attempt, self._records = open_attempt(claim)
-        self._has_started_before = bool(meta.get(STARTED))
-        self._is_revoked = bool(meta.get(REVOKED))
-        self._is_replay = "replays" in meta
-        self._message = replace(message, options=meta.get(CELERY_MESSAGE, message.options))
-        self._request = self._message.to_request(redelivered=claim.requeues > 0)
-        # A retry passes these on. The limits may have changed since the call, and a replay does not expire.
-        self._request["timelimit"] = [task.time_limit, task.soft_time_limit]
-        if _expiry(claim) is None:
+        self._job = job
+        self._claim = job.claim
+        self._sender = sender
+        self._message = replace(message, options=job.meta.get(OPAQUE_KEY, message.options))
+        self._request = self._message.to_request(redelivered=job.claim.requeues > 0)
+        self._request["timelimit"] = internals.time_limits(task, self._request)
+        if job.expires_at is None:  # a replay does not expire, and a retry would pass this on
             self._request["expires"] = None
         self._has_retried = False
         self._retry: Call | None = None  # unless it has gone to the broker
 
     def run(self) -> None:
-        """Call the task, unless it must not run. Return if the job is done, and raise `Decided` otherwise."""
-        if self._has_started_before and not self._task.acks_late:
+        """Call the task, unless it must not run. Return if the job is done, and raise its outcome otherwise."""
+        crashes = self._count_crashes()
+        if self._job.meta.get(STARTED) and not self._task.acks_late:
             self._fail(WorkerLostError("the worker was lost while the task ran; only acks_late would run it again"))
-        if self._is_revoked or self._was_revoked_in_advance():
+        if crashes >= _MAX_CRASHES and self._job.max_requeues is None:
+            self._fail(WorkerLostError(f"the worker was lost {crashes} times while the task ran; see max_requeues"))
+        if self._job.meta.get(REVOKED) or self._was_revoked_in_advance():
             _cancel()
         if has_rate_limit(self._task) and self._claim.topic == queue_topic(self._message.queue):
             # The caller did not know the limit, which this topic does not enforce.
             topic = limited_topic(self._task.name, self._message.queue)
-            self._claim.chain(Call(self._message, topic, self._claim.priority, None, _expiry(self._claim)).to_job())
+            self._claim.chain(Call(self._message, topic, self._claim.priority, None, self._job.expires_at).to_job())
             return
         internals.report_received(self._task, self._request)
-        self._mark_start()
+        self._mark_start(crashes)
         trace = self._trace()
         if self._retry is not None:
             self._store_retry(self._retry, getattr(trace.error, "exc", None) or trace.error)
@@ -106,6 +110,15 @@ class Execution:
             self._fail(trace.error)
         self._end_reported(trace.error)
 
+    def is_continuation(self, task_id: str, parent_id: str | None) -> bool:
+        """Return whether Celery itself makes the call *task_id*, to continue the canvas of this task.
+
+        Celery passes *parent_id* for a link or the next part of a chain. The body of a chord, and a task that replaces
+        this one, have an ID that this task's message contains. Celery's own tasks only make such calls.
+        """
+        is_builtin = self._task.name.startswith("celery.")
+        return is_builtin or parent_id == self._request["id"] or json.dumps(str(task_id)) in self._message.options
+
     def is_retry(self, headers: dict[str, Any]) -> bool:
         """Return whether a message with *headers* is the first retry that this attempt asks for."""
         is_same_call = (headers["task"], headers["id"]) == (self._task.name, self._request["id"])
@@ -113,7 +126,7 @@ class Execution:
 
     def retry(self, call: Call | None) -> None:
         """Note the retry. It is stored after the task, where no time limit can interrupt the worker's connection."""
-        if self._attempt.given_up:
+        if self._job.has_ended:
             self._claim.check()  # the job has ended, and Celery must not store the state RETRY
         if call and not self._message.shown:  # Celery does not pass argsrepr on to a retry
             call = call._replace(message=replace(call.message, shown={}))
@@ -123,9 +136,7 @@ class Execution:
         """Make this job the retry if it can be. Otherwise, enqueue a new job when this one is done."""
         if not self._is_same_job(call):
             # Earlier retries must not use up the attempts at writing the new job.
-            renewal = renewed_attempts(is_running=True)
-            self._update_unless_revoked({STARTED: False, _NEXT_JOB: call.message.to_payload()}, **renewal)
-            claim_state(self._claim).has_progressed = True
+            self._update_unless_revoked({STARTED: False, _NEXT_JOB: call.message.to_payload()}, renew_attempts=True)
             self._claim.chain(call.to_job())
             return
         columns = {}
@@ -133,21 +144,19 @@ class Execution:
             columns["available_at"] = _timestamp(call.start)
         if call.message.to_request()["expires"] != self._request["expires"]:
             columns["expires_at"] = _timestamp(call.expires)
-        self._update_unless_revoked({STARTED: False, CELERY_MESSAGE: call.message.options}, **columns)
-        _decide(Event.FAILED, reason, _time_until(call.start or timedelta(0)))
+        self._update_unless_revoked({STARTED: False, OPAQUE_KEY: call.message.options}, **columns)
+        reason = reason or Retry("the task has asked for a retry")
+        self._job.retry(_without_arguments(reason), _time_until(call.start or timedelta(0)))
 
     def _update_unless_revoked(self, meta: dict[str, Any], **columns: Any) -> None:
-        if self._update(meta, **columns).get(REVOKED):
+        if self._job.update(meta, **columns).get(REVOKED):
             _cancel()
 
-    def _update(self, meta: dict[str, Any], **columns: Any) -> Any:
-        """Call ``update_job``. An outage must not count towards ``max_attempts``, which retries may have used up."""
-        try:
-            return self._records.update_job(meta, **columns)
-        except DBAPIError as error:
-            if is_transient(error):
-                raise brooq.PreserveAttempt("the database is unavailable") from error
-            raise
+    def _count_crashes(self) -> int:
+        """Return how often a worker has died while it ran the task. The job's ``requeues`` also count prefetching."""
+        meta = self._job.meta
+        has_just_crashed = meta.get(STARTED) and self._claim.requeues > meta.get(_REQUEUES, 0)
+        return int(meta.get(_CRASHES, 0)) + bool(has_just_crashed)
 
     def _is_same_job(self, call: Call) -> bool:
         mine, other = self._message, call.message
@@ -155,61 +164,87 @@ class Execution:
 
     def _was_revoked_in_advance(self) -> bool:
         """Return whether the task was revoked before it had a job, like a later member of a chain."""
-        if self._is_replay or not self._request["parent_id"]:
+        if "replays" in self._job.meta or not self._request["parent_id"]:
             return False
         return _has_state(self._task, self._message, states.REVOKED)
 
-    def _mark_start(self) -> None:
+    def _mark_start(self, crashes: int) -> None:
         self._claim.check()
+        counters = {_CRASHES: crashes, _REQUEUES: self._claim.requeues} if self._claim.requeues else {}
         # The original of a replay may have removed its on_failure.
-        self._update({STARTED: True}, on_failure=queue_topic(self._message.queue))
+        self._job.update({STARTED: True, **counters}, on_failure=queue_topic(self._message.queue))
 
     def _trace(self) -> internals.Trace:
-        error: Exception
+        """Run the task. Raise an `Interruption` instead of returning if the task was killed."""
+        hard, soft = self._request["timelimit"]
+        run_task = partial(internals.run_task, self._task, self._request)
         try:
             with ExitIfForked():
-                run_task = partial(internals.run_task, self._task, self._request)
-                return call_within_limits(self._task, self._attempt, run_task)
+                return call_within_limits(run_task, hard, soft, partial(self._kill, TimeLimitExceeded(hard)))
         except SoftTimeLimitExceeded as just_outside_the_task:
-            error = just_outside_the_task
-        except HardLimitReached:
-            error = TimeLimitExceeded(time_limits(self._task)[0])
+            self._has_retried, self._retry = False, None
+            return internals.Trace(states.FAILURE, just_outside_the_task, is_reported=False)
         except SystemExit as exit_:
-            error = WorkerLostError(f"the task has exited with {exit_.code!r}")
-        self._has_retried, self._retry = False, None
-        if self._attempt.given_up:
-            self._claim.check()  # the job has ended without the task, so its on_failure job reports it
-        return internals.Trace(states.FAILURE, error, is_reported=False)
+            self._kill(WorkerLostError(f"the task has exited with {exit_.code!r}"))
+        except HardLimitReached:
+            pass
+        # Not in the except block: as a context, the exception would keep the task's variables and their locks.
+        raise self._claim.cause or brooq.LeaseLost("the task was killed")
+
+    def _kill(self, error: Exception, interrupt: Callable[[], None] = lambda: None) -> None:
+        """End the job where Celery would lose the task's process. Any thread may call this.
+
+        The task's hooks have not cleaned up, so its thread may have half of a transaction. Only the result is stored
+        now. The hooks and errbacks are left to the ``on_failure`` job, because they could wait for the task's locks.
+        """
+        self._job.discard_thread()
+        interrupt()
+        if not self._job.has_ended:
+            store = partial(internals.store_error, self._task, self._request, error)
+            wait([ThreadFuture(store, "celery")], _STORE_TIMEOUT)
+        self._job.give_up(error)
 
     def _fail(self, error: Exception) -> NoReturn:
         """Report a failure that Celery does not know of. If that fails too, the ``on_failure`` job tries again."""
+        if self._job.has_ended:
+            self._claim.check()  # its on_failure job reports it
         try:
             if not _has_state(self._task, self._message, states.SUCCESS):
-                internals.report_failure(self._task, self._request, error)
+                report = partial(internals.report_failure, self._task, self._request, error)
+                _report(self._task.app, self._sender, report)
         except Exception:  # noqa: BLE001 - from the result backend, an errback or a hook
-            _decide(Event.DEAD, error)
+            self._job.fail(error)
         self._end_reported(error)
 
     def _end_reported(self, error: Exception) -> NoReturn:
         """Make the job dead without its ``on_failure`` job, which would report it a second time."""
         with suppress(Exception):  # that is better than running the task again
-            self._records.update_job({}, on_failure=None)
-        _decide(Event.DEAD, error)
+            self._job.update({}, on_failure=None)
+        self._job.fail(_without_arguments(error))
+
+
+def _report(app: Any, sender: Sender, function: Callable[[], None]) -> None:
+    """Call *function*, which does the work of Celery's parent process, apart from the state of any task."""
+    with sender.sending_to(Destination(ignores_sessions=True)):
+        call_in_new_thread(app, function)
 
 
 def _report_end(app: Any, message: Message, job: brooq.Parent) -> None:
-    """Tell Celery that *job* has expired, was canceled, or was given up."""
-    task, request, reason = app.tasks.get(message.task), message.to_request(), job.last_error or ""
+    """Tell Celery that *job* has expired, was canceled, or has lost its task."""
+    task, request = app.tasks.get(message.task), message.to_request()
+    kind, _, reason = (job.last_error or "").partition(": ")
     if task is None:
         internals.store_failure(app.backend, request, NotRegistered(message.task))
     elif _has_state(task, message, states.SUCCESS):  # only its job could not be marked as done
         return
     elif job.state is brooq.JobState.CANCELED:
-        internals.report_revoked(task, request, expired=reason == JOB_EXPIRED.error)
-    elif reason.startswith(TimeLimitExceeded.__name__):
-        internals.report_failure(task, request, TimeLimitExceeded(time_limits(task)[0]))
+        internals.report_revoked(task, request, expired=kind == "Expired")
+    elif kind == TimeLimitExceeded.__name__:
+        internals.report_failure(task, request, TimeLimitExceeded(internals.time_limits(task, request)[0]))
     else:
-        internals.report_failure(task, request, WorkerLostError(reason))
+        internals.report_failure(
+            task, request, WorkerLostError(reason if kind == "WorkerLostError" else job.last_error)
+        )
 
 
 def _has_state(task: Any, message: Message, state: str) -> bool:
@@ -225,16 +260,11 @@ def _cancel() -> NoReturn:
     raise brooq.CancelJob("revoked")
 
 
-def _decide(event: Event, error: BaseException | None, delay: timedelta | None = None) -> NoReturn:
-    if isinstance(error, MaxRetriesExceededError):  # its message quotes the arguments
+def _without_arguments(error: BaseException) -> BaseException:
+    """Return *error*, or a replacement if Celery's message for it quotes the task's arguments."""
+    if isinstance(error, MaxRetriesExceededError):
         error = MaxRetriesExceededError("the task has no retries left").with_traceback(error.__traceback__)
-    text = "Retry: the task has asked for a retry" if error is None else format_error(error)
-    raise Decided(Outcome(event, delay=delay, error=text)) from error
-
-
-def _expiry(claim: brooq.Claim) -> datetime | None:
-    seconds = claim_state(claim).expires_at
-    return None if seconds is None else datetime.fromtimestamp(seconds, UTC)
+    return error
 
 
 def _timestamp(when: datetime | timedelta | None) -> datetime | None:

@@ -5,26 +5,21 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import kombu.exceptions
-from sqlalchemy import Engine
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import extension
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.messages import Message
 from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_topic
-from sqlalchemy_brooq.db.connection import check_out
-from sqlalchemy_brooq.db.errors import format_error
-from sqlalchemy_brooq.producer.api import enqueue_and_commit
-from sqlalchemy_brooq.producer.orm.session import get_state
-from sqlalchemy_brooq.queue import queue_state
 
 AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session[Any]
 
@@ -59,6 +54,9 @@ class RunningTask(Protocol):
     def is_retry(self, headers: dict[str, Any]) -> bool:
         """Return whether a message with *headers* is a retry of this task."""
 
+    def is_continuation(self, task_id: str, parent_id: str | None) -> bool:
+        """Return whether Celery itself makes the call *task_id*, to continue the canvas of this task."""
+
     def retry(self, call: Call | None) -> None:
         """Arrange for the retry. *call* is ``None`` if it has gone to the broker."""
 
@@ -70,25 +68,17 @@ class Destination:
     session: Session | None = None
     chain: Callable[[brooq.Job], None] | None = None
     task: RunningTask | None = None
+    ignores_sessions: bool = False
+    """Whether Celery itself makes the calls. Nobody would commit a session that a task's class passes for them."""
 
 
 class Sender:
     """Sends the messages of one application."""
 
-    def __init__(self, queue: brooq.Queue, routing: Routing) -> None:
-        self._queue = queue
+    def __init__(self, producer: extension.Producer, routing: Routing) -> None:
+        self._producer = producer
         self.routing = routing
         self._destination: ContextVar[Destination | None] = ContextVar("brooq_celery_destination", default=None)
-
-    def engine(self) -> Engine:
-        """Return an engine with a pool of its own. The caller may hold the last connection of the application's."""
-        self.check_engine()
-        return queue_state(self._queue).database.engine_with_second_pool()
-
-    def check_engine(self) -> None:
-        """Raise `ConfigError` if the queue has an ``AsyncEngine``."""
-        if self._queue.is_bound and not isinstance(queue_state(self._queue).database.engine, Engine):
-            raise brooq.ConfigError(["queue: Celery's calls are sync, so it needs an Engine, got an AsyncEngine"])
 
     @contextmanager
     def sending_to(self, destination: Destination) -> Iterator[None]:
@@ -105,7 +95,8 @@ class Sender:
     def in_transaction(self, session: AnySession) -> Iterator[None]:
         """Implement `Celery.in_transaction`."""
         outer = self._destination.get() or Destination()
-        with self.sending_to(Destination(session=_sync_session(session), task=outer.task)):
+        joined = None if outer.ignores_sessions else _sync_session(session)
+        with self.sending_to(replace(outer, session=joined)):
             yield
 
     def send(self, outgoing: internals.Outgoing) -> None:
@@ -113,12 +104,14 @@ class Sender:
         name, headers, queue = outgoing.name, outgoing.headers, queue_of(outgoing.options)
         given = outgoing.options.pop(AS_GIVEN, {})
         destination = self._destination.get() or Destination()
+        running = destination.task
         # A retry never joins the session, which the exception of retry() would roll back.
-        retried = destination.task if destination.task and destination.task.is_retry(headers) else None
+        retried = running if running and running.is_retry(headers) else None
+        if running and running.is_continuation(headers["id"], given.get("parent_id")):
+            destination = Destination()  # the task has returned, so its session will not commit again
         if queue in self.routing.queues and self.routing.is_default_of_broker(outgoing.options.get("priority")):
             outgoing.options["priority"] = None
-        hard, soft = headers["timelimit"]
-        if self.routing.becomes_job(name, {**outgoing.options, "time_limit": hard, "soft_time_limit": soft}):
+        if self.routing.becomes_job(name, outgoing.options):
             deliver = retried.retry if retried else partial(self._write, destination)
             outgoing.to_function(partial(self._publish, deliver, str(queue), given))
         elif retried:
@@ -142,9 +135,11 @@ class Sender:
         **options: Any,
     ) -> None:
         properties = {name: value for name, value in options.items() if name not in _BROKER_OPTIONS}
+        task = self.routing.find_task(headers["task"])
+        headers = {**headers, "timelimit": _limits_of_call(task, headers["timelimit"])}
         message = Message.encode(queue, body, headers, properties)
         if given.get("argsrepr") is None and given.get("kwargsrepr") is None:  # Celery's way to hide arguments
-            message = message.with_shown_arguments(self.routing.find_task(message.task))
+            message = message.with_shown_arguments(task)
         deliver(self.to_call(message, headers, properties, given))
 
     def to_call(
@@ -160,8 +155,7 @@ class Sender:
     def _write(self, destination: Destination, call: Call) -> None:
         job = call.to_job()
         if destination.session:
-            destination.session.add(job)
-            get_state(destination.session).uncommitted.task_names.setdefault(job.topic, set()).add(call.message.task)
+            self._producer.add(destination.session, job, call.message.task)
         elif destination.chain:
             destination.chain(job)
         else:
@@ -169,11 +163,16 @@ class Sender:
 
     def _commit(self, job: brooq.Job) -> None:
         try:
-            with check_out(self.engine()) as connection:
-                enqueue_and_commit(connection, job)
+            self._producer.enqueue(job)
         except OperationalError as error:
             # Callers catch this class for an outage of the broker. The text of the cause would quote the arguments.
-            raise kombu.exceptions.OperationalError(format_error(error)) from None
+            raise kombu.exceptions.OperationalError(extension.format_error(error)) from None
+
+
+def _limits_of_call(task: Any, limits: list[float | None]) -> list[float | None]:
+    """Omit the time limits that are the task's own, so that a changed limit applies to waiting jobs and to replays."""
+    own = (None, None) if task is None else internals.time_limits(task)
+    return [None if limit == default else limit for limit, default in zip(limits, own, strict=True)]
 
 
 def _sync_session(session: AnySession) -> Session:

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import Enum, auto
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
 from sqlalchemy_brooq.config import ResolvedOptions
@@ -55,7 +55,7 @@ class Handler:
     """The middleware that matches the topic, outermost first."""
     return_type: ReturnType | None = None
     lock_topic: str | None = None
-    """The topic whose lock and rate limit tokens this one shares, for handlers in ``contrib``."""
+    """The topic whose lock and rate limit tokens this topic shares, for an extension."""
 
 
 class Stage(Enum):
@@ -68,13 +68,6 @@ class Stage(Enum):
     """The outcome is decided but not yet written."""
     FINISHED = auto()
     """The outcome was written, or never will be."""
-
-
-class Deadline(NamedTuple):
-    """The `time.monotonic` value at which the watchdog gives up on a handler, and the error for its job."""
-
-    at: float
-    error: Exception
 
 
 class Abortable(Protocol):
@@ -99,8 +92,8 @@ class Attempt:
     started_at: float = 0.0
     progressed_at: float = 0.0
     """When a step or a message was last stored. The time limits count from then."""
-    deadline: Deadline | None = None
-    """A limit that a handler in ``contrib`` has set, because the jobs of its topic have different ones."""
+    discards_thread: bool = False
+    """Whether the handler may have left its thread in a state that must not reach another job."""
     written_progress: Progress | None = None
     interrupted_at: float | None = None
     hung: bool = False
@@ -370,6 +363,8 @@ class AttemptTracker:
         """Login failures on connections from the application's pool, which the attempts' transactions use."""
         self.is_stopping = False
         """Whether the worker's grace period has begun."""
+        self.recycling: threading.Event | None = None
+        """Setting it has the process exit once its running jobs have ended. ``None`` if handlers may not do that."""
         self._resolver = resolver
         self._limited = limited
         self._lock = threading.Lock()

@@ -68,7 +68,8 @@ class EventReporter:
             elif outcome.event is not done:
                 self._metrics.settled.labels(claim.topic, outcome.label).inc()
             duration = claim_state(claim).duration
-            _log_event(outcome.event, claim, claim.attempt, outcome.error, duration, note=_note(outcome))
+            level = logging.INFO if outcome.is_routine else None
+            _log_event(outcome.event, claim, claim.attempt, outcome.error, duration, note=_note(outcome), level=level)
 
     def reaped(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs whose leases had expired."""
@@ -89,7 +90,7 @@ class EventReporter:
                 extra = {"event": LogEvent.JOB_REQUEUED_OFTEN.value, **job_fields(job.id, job.topic, job.attempts)}
                 message = (
                     "%s %s has lost its worker %d times, and may be killing it, for example by using too much memory;"
-                    " it is requeued until it reaches the max_requeues of its task, which is unlimited by default"
+                    " set max_requeues on its task to limit how often such a job is requeued"
                 )
                 log.warning(message, job.topic, job.id, job.requeues, extra=extra)
 
@@ -252,8 +253,9 @@ def _log_event(
     duration: float | None = None,
     *,
     note: str | None = None,
+    level: int | None = None,
 ) -> None:
-    level = LOG_LEVELS[event]
+    level = level or LOG_LEVELS[event]
     if not log.isEnabledFor(level):
         return
     extra = {"event": event.value, **job_fields(job.id, job.topic, attempt)}

@@ -16,7 +16,6 @@ from typing import Final
 
 from sqlalchemy_brooq.errors import Shutdown
 from sqlalchemy_brooq.models.outcomes import RELEASED, RETURNED
-from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import resident_memory
 from sqlalchemy_brooq.worker.claiming.planner import Capacity
@@ -24,6 +23,7 @@ from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.execution.runner import Runner
+from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool, prepared_threads
 
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
 
@@ -63,7 +63,9 @@ class Executor:
         self.prefetch = prefetch or Prefetch()
         self._max_memory = max_memory
         self._async_topics = async_topics
-        self._threads = DaemonThreadPool("handler")
+        self._prepared_threads = prepared_threads.get()
+        self._threads = self._prepared_threads or DaemonThreadPool("handler")
+        self._threads.max_threads += slots
         # Each attempt gets a copy of the context in which the queue was started.
         self._context = contextvars.copy_context()
         self._context.run(_current_worker.set, tracker.worker)
@@ -97,7 +99,7 @@ class Executor:
     def capacity(self) -> Capacity:
         """Return how many more attempts can be submitted, and of which topics."""
         with self._condition:
-            quota = self.quota if self._admitting and self.healthy else 0
+            quota = self.quota if self._may_admit() and self.healthy else 0
             unavailable = self._held_topics()
             if self._loop.blocked:
                 unavailable.update(self._async_topics)
@@ -239,12 +241,18 @@ class Executor:
     def close(self, timeout: float) -> None:
         """Stop the threads and the event loop, waiting up to *timeout* seconds for each."""
         self._closed = True
-        self._threads.close(timeout)
+        if self._prepared_threads is None:
+            self._threads.close(timeout)
         self._loop.close(timeout)
+
+    def _may_admit(self) -> bool:
+        recycling = self._tracker.recycling
+        return self._admitting and not (recycling and recycling.is_set())
 
     def _is_drained(self) -> bool:
         return all(
-            attempt.given_up and (attempt.connecting or not self._waits_for_given_up) for attempt in self._running
+            attempt.given_up and (attempt.connecting or attempt.discards_thread or not self._waits_for_given_up)
+            for attempt in self._running
         )
 
     def _held_topics(self) -> set[str]:
@@ -267,7 +275,7 @@ class Executor:
     def _admit(self) -> list[Attempt]:
         """Move waiting attempts into free slots and return them. The caller holds the lock."""
         admitted: list[Attempt] = []
-        while self._admitting and self._waiting and len(self._running) < self.slots:
+        while self._may_admit() and self._waiting and len(self._running) < self.slots:
             attempt = self._waiting.popleft()
             if attempt.start():
                 self._running[attempt] = None
@@ -380,6 +388,10 @@ class Executor:
             except BaseException:
                 self._finish(attempt)
                 raise
+            if attempt.discards_thread:
+                self._threads.discard_current_thread()
+                self._finish(attempt)
+                return
             attempt = self._take_successor(self._free_slot(attempt))
 
     def _take_successor(self, admitted: list[Attempt]) -> Attempt | None:
@@ -410,65 +422,6 @@ class Executor:
         self._loop.closing = True
         attempt.detach_task()  # a second cancellation would interrupt the handler's cleanup
         attempt.interrupt(Shutdown("the application has stopped the handlers' event loop"))
-
-
-class DaemonThreadPool:
-    """A thread pool that grows on demand and does not keep the process alive.
-
-    ``ThreadPoolExecutor`` is not suitable: Python joins its threads at exit, and a handler may never return.
-    """
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._lock = threading.Lock()
-        self._queue: NativeQueue[Callable[[], object] | None] = NativeQueue()
-        self._threads: list[threading.Thread] = []
-        self._busy = 0
-        self._limit_logged = False
-
-    def submit(self, function: Callable[[], object]) -> None:
-        """Run *function* in an idle or new thread. At the system's thread limit, it is queued until a thread is idle.
-
-        Raises:
-            RuntimeError: Not even one thread could be started.
-        """
-        with self._lock:
-            if self._busy >= len(self._threads):
-                self._add_thread()
-            self._busy += 1
-        self._queue.put(function)
-
-    def close(self, timeout: float) -> None:
-        """Stop all threads, waiting up to *timeout* seconds."""
-        with self._lock:
-            threads, self._threads = self._threads, []
-        for _ in threads:
-            self._queue.put(None)
-        deadline = time.monotonic() + timeout
-        for thread in threads:
-            thread.join(max(0.0, deadline - time.monotonic()))
-
-    def _add_thread(self) -> None:
-        thread = threading.Thread(target=self._run, name=f"brooq-{self._name}-{len(self._threads)}", daemon=True)
-        try:
-            thread.start()
-        except RuntimeError as error:
-            if not self._threads:
-                raise
-            if not self._limit_logged:
-                self._limit_logged = True
-                log.exception("handler threads are limited to %d (%s); jobs will wait", len(self._threads), error)
-        else:
-            self._threads.append(thread)
-
-    def _run(self) -> None:
-        while (function := self._queue.get()) is not None:
-            try:
-                function()
-            except BaseException:  # noqa: BLE001 - keep the thread alive
-                log.exception("unhandled error in thread %s", threading.current_thread().name)
-            with self._lock:
-                self._busy -= 1
 
 
 def in_handler_of(worker: str) -> bool:

@@ -26,8 +26,8 @@ MAX_DEPLOYMENT_DELAY: Final = timedelta(minutes=1)
 _MAX_DOUBLINGS: Final = 62
 
 
-class Decided(errors.Signal):
-    """Ends an attempt with *outcome*, whatever the options say. It is for handlers in ``contrib``."""
+class ExactOutcome(errors.Signal):
+    """Ends an attempt with *outcome*, whatever the handler's options say. Only `extension.RunningJob` raises it."""
 
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(f"the job is {outcome.state}")

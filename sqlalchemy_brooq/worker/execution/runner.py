@@ -228,7 +228,7 @@ class Runner:
 
     def _decide(self, attempt: Attempt, error: BaseException) -> Outcome | None:
         claim, options = attempt.claim, attempt.handler.options
-        if isinstance(error, retry.Decided):
+        if isinstance(error, retry.ExactOutcome):
             return error.outcome
         if attempt.connecting and _is_unavailable(error):
             return retry.preserved(counted_attempts(claim), options, error)  # the handler was never called

@@ -71,7 +71,7 @@ class StepRecords:
         self.unhandled: set[StepKey] = set()
         """The failures and timeouts that the task has got in this attempt, until `save_result` marks them."""
         self._claim = attempt.claim
-        self._tracker = tracker
+        self.tracker = tracker
         self._store = store
         self._predecessors = read_predecessors(claim_state(self._claim).read_meta())
         self._steps: dict[str, Any] | None = None
@@ -150,7 +150,7 @@ class StepRecords:
         return time_left
 
     def update_job(self, meta: Mapping[str, Any], **columns: Any) -> Any:
-        """Add the keys of *meta* to the job's ``meta``, and set its *columns*, for handlers in ``contrib``.
+        """Add the keys of *meta* to the job's ``meta``, and set its *columns*, for an extension.
 
         Returns the new ``meta``. This is fenced and retried like a step. Unlike a step, it is not progress, and a
         replay does not get *meta*.
@@ -217,14 +217,14 @@ class StepRecords:
             now = time.monotonic()
             if attempt.lease_end - now < lease / 2 and any(self._store.renew([claim])):
                 attempt.lease_end = now + lease
-            rows = write(held_id=claim.id, worker=self._tracker.worker, held_claimed_at=claim.claimed_at)
+            rows = write(held_id=claim.id, worker=self.tracker.worker, held_claimed_at=claim.claimed_at)
             if rows is None:
                 return _LOCKED
             if rows:
                 return rows[0]
             if any(self._store.still_held([claim])):
                 return None
-        self._tracker.on_lease_lost(attempt)
+        self.tracker.on_lease_lost(attempt)
         raise claim.cause or LeaseLost("the attempt ended before the state of its job was stored")
 
     def _retry(self, query: Callable[[], Any]) -> Any:

@@ -17,11 +17,11 @@ from contextvars import ContextVar
 from datetime import datetime, timedelta
 from enum import IntEnum, auto
 from functools import partial
-from typing import Any, Final, Literal, NamedTuple, NoReturn, cast
+from typing import Any, Final, Literal, NamedTuple, NoReturn
 
 from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
+from sqlalchemy_brooq.claim import claim_state, counted_attempts
 from sqlalchemy_brooq.db.errors import DATA_EXCEPTION, format_error, sqlstate
 from sqlalchemy_brooq.errors import (
     CancelJob,
@@ -43,7 +43,7 @@ from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.signatures import result_annotation
 from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
 from sqlalchemy_brooq.worker.execution.steprecords import StepKey, StepRecords
 
@@ -450,12 +450,6 @@ class AttemptSteps:
         """Return whether a step is running inside the steps *within*, and is not just waiting for the suspension."""
         running = {key for key, step in self._running.copy().items() if step.enclosing[: len(within)] == within}
         return bool(running.difference(*self._waiting))
-
-
-def open_attempt(claim: Claim) -> tuple[Attempt, StepRecords]:
-    """Return the attempt of a running *claim* and its access to the database, for handlers in ``contrib``."""
-    records = cast("Callable[[Claim], AttemptSteps]", claim_state(claim).open_steps)(claim).records
-    return records.attempt, records
 
 
 def _catch(function: Callable[[], Any]) -> tuple[Any, Exception | None]:

@@ -81,8 +81,10 @@ class RunOptions:
     """Returns whether another process can take over soon. Until then, `max_jobs` is not enforced."""
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
+    is_recyclable: bool = False
+    """Whether the handlers of an extension may set `recycling`."""
     recycling: threading.Event = field(default_factory=threading.Event)
-    """Set when any queue of the process has reached `max_jobs` or `max_memory`."""
+    """Set when the process has to be replaced, as when one of its queues has reached `max_jobs` or `max_memory`."""
     on_drained: Callable[[StopReason], None] = lambda _: None
     """Called when the worker holds no jobs and takes no more, and then repeatedly until the worker is stopped."""
     killer: ProcessKiller | None = None
@@ -129,7 +131,7 @@ class AutoStop(Service):
         jobs_left: Callable[[], bool],
     ) -> None:
         super().__init__()
-        self.enabled = bool(options.burst or options.max_jobs or options.max_memory)
+        self.enabled = bool(options.burst or options.max_jobs or options.max_memory or options.is_recyclable)
         self.hard_limits = options.killer is not None
         self._options = options
         self._executor = executor
@@ -146,7 +148,7 @@ class AutoStop(Service):
         if used := self._executor.exceeded_memory:
             self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
         if self._options.recycling.is_set():
-            self._stop_taking_jobs("recycled", "its process is being replaced")
+            self._stop_taking_jobs("recycled", "its process has to be replaced")
         # Read these values before the tracker's length: a job is tracked before it uses up the quota or starts.
         reason, quota = self._reason, self._executor.quota
         options = self._options

@@ -262,8 +262,6 @@ class Watchdog(Service):
     def _check_timeouts(self, attempt: Attempt, elapsed: float) -> float:
         """Enforce the timeouts of *attempt*, and return the seconds until the next one."""
         options = attempt.handler.options
-        if (deadline := attempt.deadline) and time.monotonic() >= deadline.at:
-            self._give_up(attempt, MaxExecutionExceeded(str(deadline.error)), deadline.error)
         if (remaining := options.attempt_timeout.total_seconds() - elapsed) > 0:
             return remaining
         if attempt.connecting:
@@ -280,15 +278,12 @@ class Watchdog(Service):
             return self.period
         limit = format_duration(options.max_execution_timeout)
         cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-        self._give_up(attempt, cause, cause)
-        return self.period
-
-    def _give_up(self, attempt: Attempt, cause: MaxExecutionExceeded, error: BaseException) -> None:
         gave_up = attempt.give_up(cause)
         self._autostop.kill(attempt)
         if gave_up:
             attempt.disconnect()  # the retry may need the locks of this attempt's transaction
-            self._tracker.fail(attempt, error, self._autostop.time_to_kill())
+            self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
+        return self.period
 
     def _check_transaction(self, attempt: Attempt, now: float) -> None:
         """End a transaction that can no longer commit, because the application may be waiting for its locks."""
@@ -318,7 +313,9 @@ class Watchdog(Service):
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.given_up)
         # If the interruption came from a lease that ran out during an outage, the job was not canceled. Its handler
         # may then run until its max_execution_timeout.
-        if attempt.hung and attempt.given_up and attempt.interrupted_at < attempt.lease_end:
+        # A discarded thread ends with its process anyway, and a kill would cut the other jobs short.
+        is_stuck = attempt.hung and attempt.given_up and not attempt.discards_thread
+        if is_stuck and attempt.interrupted_at < attempt.lease_end:
             self._autostop.kill(attempt)
 
 

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
+from celery.result import EagerResult, allow_join_result
 from sqlalchemy import create_engine
 
 import sqlalchemy_brooq as brooq
@@ -34,6 +37,26 @@ app.task(block_once, name="early")
 app.task(block_once, name="late", acks_late=True)
 app.task(block_once, name="limited", time_limit=0.2)
 app.task(note, name="note")
+
+
+@app.task(name="await")
+def await_file(name: str) -> None:
+    note(f"awaiting-{name}")
+    while not Path(name).exists():
+        time.sleep(0.01)
+
+
+@app.task(name="crash", acks_late=True)
+def crash() -> None:
+    note("crash")
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(name="join")
+def join(is_allowed: bool) -> None:
+    with allow_join_result() if is_allowed else nullcontext():
+        await_file("join")
+        EagerResult("id", None, "SUCCESS").get()
 
 
 @app.task(name="hop", bind=True)

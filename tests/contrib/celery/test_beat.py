@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import threading
 from datetime import timedelta
 from typing import Any
 
+import celery
 import pytest
 from celery.beat import BeatLazyFunc
 from celery.schedules import BaseSchedule
-from sqlalchemy import select
+from sqlalchemy import Engine, select
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.testing import advance
+from sqlalchemy_brooq.testing import advance, enqueued
 from tests.contrib.celery.conftest import MakeApp, Run
 
 
@@ -49,3 +51,26 @@ def test_results_are_cleaned_up_as_by_beat(app: Any, db: Session, run: Run) -> N
     assert db.execute(select(brooq.Schedule.name, brooq.Schedule.cron)).all() == [
         ("celery.backend_cleanup", "0 4 * * *")
     ]
+
+
+def test_entry_is_sent_whatever_the_class_of_its_task_does(app: Any, db: Session, run: Run, engine: Engine) -> None:
+    local = threading.local()
+    local.request = "left by a task"
+
+    class Deferring(celery.Task):
+        def apply_async(self, *args: Any, **options: Any) -> None:
+            with Session(engine) as never_committed, app.in_transaction(never_committed):
+                if not hasattr(local, "request"):
+                    super().apply_async(*args, **options)
+
+    @app.task(base=Deferring, name="report")
+    def report(_text: str) -> None:
+        raise ValueError
+
+    app.add_periodic_task(3600, report.s("long\n" * 100))
+    app.register_tasks()
+
+    advance(db, "1h")
+
+    assert run() == ["done", "dead"]
+    assert db.scalar(select(brooq.Schedule.last_job_id)) == enqueued(db, "report")[0].id

@@ -82,7 +82,7 @@ def test_outcomes(app: Any, db: Session, run: Run, connect: Any) -> None:
 
     results = [fail.delay(index) for index in range(len(errors))]
 
-    assert run() == ["done", "dead", "dead", "dead", "dead"]
+    assert run() == ["done", "dead", "dead", "dead", "dead", "done"]  # the last one reports the exit
     assert enqueued(db)[1].last_error == "ValueError: boom"
     assert [result.state for result in results] == ["PENDING", *["FAILURE"] * 4]
     assert isinstance(results[-1].result, WorkerLostError)
@@ -174,7 +174,7 @@ def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, c
     soft = cleans_up.apply_async(queue="mail")
     hard = block.delay() if is_blocked else app.task(spin, time_limit=0.1, acks_late=True).apply_async(queue="mail")
     with app.register_tasks():
-        eventually(lambda: soft.ready() and hard.ready())
+        eventually(lambda: soft.ready() and hard.ready() and failures)
         release.set()
 
     assert soft.result == "cleaned up"

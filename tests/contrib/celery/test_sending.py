@@ -17,7 +17,8 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import Celery
 from sqlalchemy_brooq.queue import queue_state
-from tests.contrib.celery.conftest import MakeApp, committed_jobs, topics
+from sqlalchemy_brooq.testing import advance
+from tests.contrib.celery.conftest import MakeApp, Run, committed_jobs, topics
 from tests.support.queues import MakeQueue
 
 
@@ -149,11 +150,9 @@ def test_other_queues_go_to_the_broker(make_app: MakeApp, engine: Engine, sessio
 
 
 def test_what_cannot_work_names_the_option(app: Any, engine: Engine) -> None:
-    task = app.task(nothing, name="a", time_limit=5)
+    task = app.task(nothing, name="a")
     refused = {
         "serializer": lambda: task.apply_async(serializer="pickle"),
-        "^time_limit": lambda: task.apply_async(time_limit=6),
-        "soft_time_limit": lambda: app.send_task("b", soft_time_limit=1),
         "priority": lambda: task.apply_async(priority=5),
         "queue: 'other'": lambda: task.apply_async(queue="other"),
         "terminate": lambda: app.AsyncResult("x").revoke(terminate=True),
@@ -179,3 +178,61 @@ def test_settings_that_cannot_work_fail_workers_and_calls(make_app: MakeApp) -> 
         for call in (app.register_tasks, app.task(nothing).delay):
             with pytest.raises(brooq.ConfigError, match=name.rpartition("_")[2]):
                 call()
+
+
+def test_calls_that_celery_makes_do_not_join_a_session(app: Any, run: Run, engine: Engine) -> None:
+    calls = []
+
+    class Joining(celery.Task):
+        def apply_async(self, *args: Any, **options: Any) -> Any:
+            if not celery.current_task:
+                return super().apply_async(*args, **options)
+            with Session(engine) as never_committed, app.in_transaction(never_committed):
+                return super().apply_async(*args, **options)
+
+    @app.task(base=Joining)
+    def task(name: str) -> None:
+        calls.append(name)
+        if name == "first":
+            (task.si("discarded") | task.si("discarded")).delay()
+        if name == "body":
+            raise ValueError
+
+    (task.si("first").set(link=task.si("link")) | task.si("second")).delay()
+    celery.chord([task.si("header")])(task.si("body").on_error(task.si("errback")))
+    run()
+
+    assert sorted(calls) == ["body", "errback", "first", "header", "link", "second"]
+
+
+def test_time_limits_of_a_call_outlast_a_retry(app: Any, db: Session, run: Run) -> None:
+    seen = []
+
+    @app.task(bind=True, time_limit=50, soft_time_limit=40)
+    def task(self: Any) -> None:
+        seen.append(list(self.request.timelimit))
+        if not self.request.retries:
+            raise self.retry(countdown=1)
+
+    task.apply_async(soft_time_limit=30)
+    run()
+    task.time_limit = 60  # as after a deploy
+    advance(db, "1s")
+    run()
+
+    assert seen == [[50, 30], [60, 30]]
+
+
+def test_names_are_not_guessed_if_the_class_may_add_an_argument(app: Any, engine: Engine, caplog: Any) -> None:
+    class Injecting(celery.Task):
+        def __call__(self, *args: Any) -> Any:
+            return super().__call__("request", *args)
+
+    @app.task(base=Injecting)
+    def login(request: str, name: str, password: str = "") -> None:
+        pass
+
+    login.delay("ada", "hunter2")
+
+    assert not {"request", "name"} & set(committed_jobs(engine)[0].payload)
+    assert "localhost" not in caplog.text

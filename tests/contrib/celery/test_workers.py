@@ -154,3 +154,50 @@ def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, eng
 
     eventually(lambda: states(engine) == ["dead", "done", "done"])
     worker.end(timeout=WAIT_TIMEOUT)
+
+
+@pytest.mark.parametrize("name", ["limited", "await"], ids=["blocked", "running"])
+def test_process_exits_after_a_time_limit_once_its_other_tasks_have_ended(
+    app: Any, engine: Engine, tmp_path: Path, start: Any, name: str
+) -> None:
+    app.send_task("await", ["release"], queue="mail")
+    app.send_task(name, ["never"], queue="mail", time_limit=0.3)
+    app.send_task("note", ["next"], queue="mail")
+    worker = start("--workers", "2", QUEUE_SHUTDOWN_GRACE="0s", QUEUE_WATCHDOG_GRACE="100ms", QUEUE_PREFETCH="5")
+    eventually(lambda: states(engine)[:3] == ["processing", "dead", "pending"])
+
+    (tmp_path / "release").touch()
+
+    assert worker.process.wait(WAIT_TIMEOUT) == 1
+    assert states(engine)[:3] == ["done", "dead", "pending"]
+    assert "next" not in calls(tmp_path)
+    assert "--processes" in worker.err
+    assert "run again" not in worker.err
+
+
+@pytest.mark.parametrize(("limit", "runs"), [({}, 3), ({"QUEUE_MAX_REQUEUES": "3"}, 4)], ids=["default", "set"])
+def test_task_that_keeps_killing_its_process_stops(
+    app: Any, engine: Engine, tmp_path: Path, start: Any, limit: dict[str, str], runs: int
+) -> None:
+    app.send_task("crash")
+    for _ in range(runs):
+        assert start(QUEUE_LEASE="1s", **limit).process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
+    start(QUEUE_LEASE="1s", **limit)
+
+    eventually(lambda: states(engine)[0] == "dead")
+    assert len(calls(tmp_path)) == runs
+    assert limit or str(committed_jobs(engine)[0].last_error).startswith("WorkerLostError")
+
+
+def test_only_the_task_that_allows_it_may_wait_for_a_result(
+    app: Any, engine: Engine, tmp_path: Path, start: Any
+) -> None:
+    app.send_task("join", [True])
+    app.send_task("join", [False])
+    start("--workers", "2")
+    eventually(lambda: len(calls(tmp_path)) == 2)
+
+    (tmp_path / "join").touch()
+
+    eventually(lambda: states(engine) == ["done", "dead"])
+    assert "RuntimeError: Never call result.get()" in str(committed_jobs(engine)[1].last_error)

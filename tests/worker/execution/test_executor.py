@@ -22,8 +22,9 @@ from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, outcome_of
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
-from sqlalchemy_brooq.worker.execution.executor import DaemonThreadPool, Executor
+from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.execution.runner import Runner
+from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT
@@ -34,7 +35,7 @@ NOW = datetime(2026, 1, 1, tzinfo=UTC)
 def test_work_waits_for_idle_thread_at_thread_limit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    pool = DaemonThreadPool("test")
+    pool = DaemonThreadPool("test", max_threads=100)
     release, ran = threading.Event(), threading.Semaphore(0)
 
     def work() -> None:

@@ -1,0 +1,152 @@
+"""What Celery's worker does for a process: the signals at its start and its end, and the state of its threads."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import celery
+from celery import signals
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import extension
+from sqlalchemy_brooq.contrib.celery import internals
+
+log = logging.getLogger("sqlalchemy_brooq.celery")
+
+_IGNORED_SIGNALS: Final = (
+    "after_setup_logger",
+    "after_setup_task_logger",
+    "beat_embedded_init",
+    "beat_init",
+    "celeryd_after_setup",
+    "heartbeat_sent",
+    "setup_logging",
+    "task_rejected",
+    "user_preload_options",
+    "worker_before_create_process",
+    "worker_ready",
+    "worker_shutdown",
+    "worker_shutting_down",
+)
+_IGNORED_SETTINGS: Final = {
+    "worker_concurrency": "use --processes",
+    "worker_max_tasks_per_child": "use --max-jobs",
+    "worker_max_memory_per_child": "use --max-memory",
+    "worker_send_task_events": "use the dashboard",
+    "task_retry_on_worker_lost": "use acks_late",
+}
+"""The settings that are off by default, and that an application turns on because it relies on them."""
+
+_cleanup: Final = ContextVar[ExitStack | None]("brooq_celery_cleanup", default=None)
+"""Closes what `prepare_thread` has opened, when the worker stops. ``None`` under test helpers without lifespans."""
+_thread: Final = threading.local()
+
+
+@dataclass(frozen=True)
+class _Worker:
+    """What the receivers of signals get in place of Celery's ``WorkController``."""
+
+    app: Any
+    hostname: str
+
+
+@contextmanager
+def running(app: Any) -> Iterator[None]:
+    """Send the signals of a worker process around the block, in the thread that runs the tasks. For a lifespan."""
+    app.set_default()  # for the threads that tasks start
+    with ExitStack() as cleanup, extension.handler_thread() as call:
+        _cleanup.set(cleanup)
+        call(partial(_start, app))
+        try:
+            yield
+        finally:
+            call(partial(_stop, app))
+
+
+def prepare_thread(app: Any) -> None:
+    """Give the current thread what the main thread of a child process has in Celery's worker."""
+    app.set_current()
+    cleanup = _cleanup.get()
+    if cleanup is None or threading.current_thread() is threading.main_thread() or hasattr(_thread, "is_prepared"):
+        return
+    _thread.is_prepared = True
+    cleanup.callback(internals.pool_connections(app.backend))
+    if sys.version_info < (3, 14):  # until then, get_event_loop() creates a loop, but only in the main thread
+        loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(loop)
+        cleanup.callback(lambda: loop.is_running() or loop.close())  # a task may have been abandoned in it
+
+
+def call_in_new_thread(app: Any, function: Callable[[], object]) -> None:
+    """Call *function* where it sees nothing that tasks have left in their threads, and wait for it.
+
+    This is for what beat or the parent process does in Celery. For example, a retry skips ``after_return``. The
+    request that a task class has put into a thread-local then stays, and its ``apply_async`` would wait for that
+    request to commit.
+    """
+    backend = app.backend
+
+    def call() -> None:
+        app.set_current()
+        internals.use_backend(app, backend)
+        function()
+
+    future = extension.ThreadFuture(call, "celery")
+    future.thread.join()
+    future.result()
+
+
+def report_differences(app: Any, config: brooq.Config) -> None:
+    """Log what the application would get from Celery's worker, and does not get from this one."""
+    message = (
+        "Celery tasks run in threads, %d per process: a time limit is not raised inside a blocked call, and a task that"
+        " outlasts shutdown_grace (%g s) is lost unless it has acks_late"
+    )
+    log.info(message, config.workers, config.shutdown_grace.total_seconds())
+    if ignored := [name for name in _IGNORED_SIGNALS if _has_receivers(name)]:
+        log.warning("these Celery signals are never sent, so their receivers will not run: %s", ", ".join(ignored))
+    if ignored := list(_ignored_options(app)):
+        log.warning("these options of Celery's worker are ignored: %s", ", ".join(ignored))
+
+
+def _start(app: Any) -> None:
+    hostname = internals.hostname()
+    worker = _Worker(app, hostname)
+    app.set_current()
+    app.loader.init_worker()
+    signals.celeryd_init.send(sender=hostname, instance=worker, conf=app.conf, options={})
+    signals.worker_init.send(sender=worker)
+    prepare_thread(app)
+    app.loader.init_worker_process()
+    signals.worker_process_init.send(sender=None)
+
+
+def _stop(app: Any) -> None:
+    prepare_thread(app)
+    signals.worker_process_shutdown.send(sender=None, pid=os.getpid(), exitcode=0)
+    app.loader.shutdown_worker()
+
+
+def _has_receivers(name: str) -> bool:
+    signal = getattr(signals, name, None)  # some are missing in older versions
+    return bool(signal and signal.receivers)
+
+
+def _ignored_options(app: Any) -> Iterator[str]:
+    yield from (f"{name} ({advice})" for name, advice in _IGNORED_SETTINGS.items() if app.conf.get(name))
+    if any(app.steps.values()):
+        yield "bootsteps"
+    for option in ("Request", "Strategy"):
+        default = getattr(celery.Task, option)
+        if names := sorted(name for name, task in app.tasks.items() if getattr(task, option) != default):
+            yield f"{option} of {names[0]}" + (f" and {len(names) - 1} more" if names[1:] else "")

@@ -1,0 +1,233 @@
+"""The interface for a package that runs the tasks of another library as jobs. It is not public yet.
+
+Such a package needs more than a handler gets, because the other library has its own rules for retries, time limits and
+crashes. It imports only this module and the public names.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, NamedTuple, NoReturn, cast
+from uuid import UUID
+
+from sqlalchemy import Connection, Engine
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import Session
+
+from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.config import HandlerOptions
+from sqlalchemy_brooq.db.connection import check_out, short_transaction
+from sqlalchemy_brooq.db.errors import format_error, is_transient
+from sqlalchemy_brooq.db.sql.steps import renewed_attempts, update_unfinished
+from sqlalchemy_brooq.errors import ConfigError, MaxExecutionExceeded, PreserveAttempt
+from sqlalchemy_brooq.models import Job
+from sqlalchemy_brooq.models.outcomes import Outcome
+from sqlalchemy_brooq.payload.jsonb import to_jsonb
+from sqlalchemy_brooq.producer.api import enqueue_and_commit
+from sqlalchemy_brooq.producer.orm.session import get_state
+from sqlalchemy_brooq.queue import Queue, queue_state
+from sqlalchemy_brooq.runtime.handlers import Extension
+from sqlalchemy_brooq.runtime.lifecycle import running_queue
+from sqlalchemy_brooq.schedules import Schedule
+from sqlalchemy_brooq.states import HOOK_FOR, OPAQUE_KEY, Event, JobState
+from sqlalchemy_brooq.util.forks import ExitIfForked
+from sqlalchemy_brooq.worker.execution.attempt import InterruptibleThread
+from sqlalchemy_brooq.worker.execution.eventloop import ThreadFuture
+from sqlalchemy_brooq.worker.execution.retry import ExactOutcome
+from sqlalchemy_brooq.worker.execution.steps import AttemptSteps
+from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool, prepared_threads
+
+__all__ = [
+    "OPAQUE_KEY",
+    "ExitIfForked",
+    "InterruptibleThread",
+    "Producer",
+    "RunningJob",
+    "ThreadFuture",
+    "Topic",
+    "format_error",
+    "handler_thread",
+    "register",
+    "to_jsonb",
+]
+
+
+class Topic(NamedTuple):
+    """The options of a topic for `register`."""
+
+    pool: str
+    rate_limit: str | None = None
+    shares_limit_with: str | None = None
+    """A topic with the same ``rate_limit``, whose tokens this topic spends."""
+
+
+def register(
+    queue: Queue,
+    name: str,
+    handler: Callable[[Claim], None],
+    lifespan: Callable[[], Iterator[None]],
+    topics: Mapping[str, Topic],
+    schedules: Sequence[Schedule],
+) -> None:
+    """Register one *handler* for all *topics*, in place of whatever was registered under *name* before.
+
+    The handler has no time limit. A call that would change nothing is allowed even after the queue has started.
+
+    Raises:
+        RegistrationError: A topic or a schedule's name is in use, or the queue was started.
+    """
+    state = queue_state(queue)
+    extension = Extension(lifespan, topics, frozenset(schedule.name for schedule in schedules))
+    if state.registry.extensions.get(name) == extension:
+        return
+    with state.registering(f"the tasks of {name}") as current:
+        for registry in (current.copy(), current):  # first a copy, so that an error changes nothing
+            registry.replace_extension(name, extension)
+            for topic, (pool, rate_limit, other) in topics.items():
+                options = HandlerOptions(pool=pool, rate_limit=rate_limit, attempt_timeout="never")
+                registry.add(topic, handler, options, queue.config, is_task=False, lock_topic=other)
+            for schedule in schedules:
+                registry.add_schedule(schedule, {})
+
+
+@contextmanager
+def handler_thread() -> Iterator[Callable[[Callable[[], object]], None]]:
+    """In a lifespan, start the worker's first handler thread, and yield a function that runs a callable there.
+
+    A worker with one slot runs all sync handlers in that thread. Context variables that the callable sets count as
+    the lifespan's own.
+    """
+    threads = DaemonThreadPool("handler")
+    prepared_threads.set(threads)
+
+    def call(function: Callable[[], object]) -> None:
+        context = contextvars.copy_context()
+        threads.call(partial(context.run, function))
+        for variable, value in context.items():
+            variable.set(value)
+
+    try:
+        yield call
+    finally:
+        threads.close(timeout=0.1)
+
+
+class Producer:
+    """Writes jobs to the database of *queue*. In a handler of a copy of *queue*, it writes to that of the copy.
+
+    Except for `add`, its methods use a second connection pool: the caller may hold the application's last connection.
+    """
+
+    def __init__(self, queue: Queue) -> None:
+        self._state = queue_state(queue)
+
+    def check_engine(self) -> None:
+        """Raise `ConfigError` if the queue has an ``AsyncEngine``."""
+        if self._state.is_bound and not isinstance(self._state.database.engine, Engine):
+            raise ConfigError(["queue: calls of these tasks are sync, so it needs an Engine, got an AsyncEngine"])
+
+    def enqueue(self, job: Job) -> None:
+        """Insert *job* and commit."""
+        with check_out(self._engine()) as connection:
+            enqueue_and_commit(connection, job)
+
+    def add(self, session: Session, job: Job, task_name: str) -> None:
+        """Add *job* to *session*. If the session is closed without a commit, the warning has *task_name*."""
+        session.add(job)
+        get_state(session).uncommitted.task_names.setdefault(job.topic, set()).add(task_name)
+
+    def begin(self) -> AbstractContextManager[Connection]:
+        """Return a context manager with a connection, which commits at the end."""
+        return short_transaction(self._engine())
+
+    def update_meta(
+        self, connection: Connection, meta: Mapping[str, Any], *, key: str, values: Collection[str]
+    ) -> list[tuple[UUID, JobState, dict[str, Any]]]:
+        """Add *meta* to the unfinished jobs whose payload has one of *values* under *key*, except to failure hooks.
+
+        Returns:
+            The ID, the state and the new ``meta`` of each job.
+        """
+        jobs = connection.execute(update_unfinished(key, values), {"json": json.dumps(meta)})
+        return [(job.id, JobState(job.state), json.loads(job.meta)) for job in jobs]
+
+    def _engine(self) -> Engine:
+        self.check_engine()
+        running = running_queue.get()
+        state = running if running and running.original is self._state else self._state
+        return state.database.engine_with_second_pool()
+
+
+class RunningJob:
+    """The job of a *claim* whose handler is running."""
+
+    def __init__(self, claim: Claim) -> None:
+        state = claim_state(claim)
+        self._records = cast("Callable[[Claim], AttemptSteps]", state.open_steps)(claim).records
+        self._attempt, self._tracker = self._records.attempt, self._records.tracker
+        self.claim = claim
+        self.meta = state.read_meta()
+        """The job's ``meta`` at the time of the claim."""
+        self.is_hook = HOOK_FOR in self.meta
+        """Whether this is the ``on_failure`` job of another job."""
+        self.expires_at = None if state.expires_at is None else datetime.fromtimestamp(state.expires_at, UTC)
+        self.max_requeues = self._attempt.handler.options.max_requeues
+        self.owns_process = self._tracker.recycling is not None
+        """Whether ``brooq-worker run`` has started the process, as opposed to an application with a worker in it."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the attempt has ended without the handler, as by a cancellation. `Claim.check` then raises."""
+        return self._attempt.given_up
+
+    def update(self, meta: Mapping[str, Any], *, renew_attempts: bool = False, **columns: Any) -> dict[str, Any]:
+        """Add *meta* to the job's ``meta``, set its *columns*, and commit. Return the new ``meta``.
+
+        With *renew_attempts*, this attempt counts as the first. A replay does not get *meta*.
+
+        Raises:
+            Interruption: The worker no longer holds the job.
+            PreserveAttempt: The database is unavailable.
+        """
+        if renew_attempts:
+            columns |= renewed_attempts(is_running=True)
+        try:
+            merged: dict[str, Any] = self._records.update_job(meta, **columns)
+        except DBAPIError as error:
+            if is_transient(error):
+                raise PreserveAttempt("the database is unavailable") from error
+            raise
+        claim_state(self.claim).has_progressed |= renew_attempts
+        return merged
+
+    def retry(self, error: BaseException, delay: timedelta) -> NoReturn:
+        """Make the job ``failed`` for *delay*, whatever its attempts are. The log does not warn about this."""
+        raise ExactOutcome(replace(_dead(error), event=Event.FAILED, delay=delay, is_routine=True)) from error
+
+    def fail(self, error: BaseException) -> NoReturn:
+        """Make the job ``dead`` with *error* as its ``last_error``."""
+        raise ExactOutcome(_dead(error)) from error
+
+    def give_up(self, error: BaseException) -> None:
+        """Like `fail`, but without waiting for the handler. Any thread may call this."""
+        if self._attempt.give_up(MaxExecutionExceeded(str(error))):
+            self._tracker.settle(self._attempt, _dead(error))
+
+    def discard_thread(self) -> None:
+        """Run no further job in the handler's thread. Any thread may call this.
+
+        If the worker `owns_process`, it starts no further job at all, and exits when its other jobs have ended.
+        """
+        self._attempt.discards_thread = True
+        if self._tracker.recycling is not None:
+            self._tracker.recycling.set()
+
+
+def _dead(error: BaseException) -> Outcome:
+    return Outcome(Event.DEAD, error=format_error(error))
