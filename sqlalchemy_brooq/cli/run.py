@@ -149,7 +149,8 @@ def run_command(
     problems: list[str] = []
     options = replace(selection, burst=burst, on_burst_error=problems.append, max_jobs=max_jobs, max_memory=max_memory)
     if click.get_current_context().meta.get(IS_PROGRAM):
-        options = replace(options, exit_timer=ExitTimer())
+        has_extension = any(queue.registry.extensions for queue in group.queues)
+        options = replace(options, exit_timer=ExitTimer(), is_recyclable=has_extension)
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()
@@ -161,6 +162,8 @@ def run_command(
         if failure := group.lifespans.failure:  # its traceback is in the log
             raise CommandError(failure) from None
         raise
+    if options.recycling.is_set() and not supervised:
+        problems.append("a task has left this process unsafe for other jobs: use --processes to have it replaced")
     if problems or not report.clean:
         raise CommandError(*problems, *_shutdown_problems(report))
 
