@@ -6,6 +6,7 @@ import gc
 import json
 import os
 import re
+import signal
 import socket
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -50,6 +51,7 @@ from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.telemetry.server import BindError, HealthApp, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
 from sqlalchemy_brooq.util.credentials import mask_secrets
+from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
@@ -138,12 +140,14 @@ def run_command(
         supervised = SupervisedWorker(*map(int, link.split(":")))
     elif flag := next(filter(flags.get, flags), None):
         watch = str(app_dir) if reload else None
-        _exec_supervisor(flag, processes=processes or 1, watch=watch, log_level=log_level, log_format=log_format)
+        logs = {"log_level": log_level, "log_format": log_format}
+        _exec_supervisor(flag, processes=processes or 1, watch=watch, burst=burst, **logs)
 
     with supervised.loading() if supervised else nullcontext():
         group = _load_application(targets, app_dir, log_level, log_format, settings)
     selection = _select_topics(group, pools, include, exclude)
-    options = replace(selection, burst=burst, max_jobs=max_jobs, max_memory=max_memory)
+    problems: list[str] = []
+    options = replace(selection, burst=burst, on_burst_error=problems.append, max_jobs=max_jobs, max_memory=max_memory)
     if click.get_current_context().meta.get(IS_PROGRAM):
         has_extension = any(queue.registry.extensions for queue in group.queues)
         options = replace(options, exit_timer=ExitTimer(), is_recyclable=has_extension)
@@ -159,9 +163,9 @@ def run_command(
             raise CommandError(failure) from None
         raise
     if options.recycling.is_set() and not supervised:
-        raise CommandError("a task has left this process unsafe for other jobs: use --processes to have it replaced")
-    if not report.clean:
-        raise CommandError(*_shutdown_problems(report))
+        problems.append("a task has left this process unsafe for other jobs: use --processes to have it replaced")
+    if problems or not report.clean:
+        raise CommandError(*problems, *_shutdown_problems(report))
 
 
 def _load_application(
@@ -232,6 +236,8 @@ def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
             import_module("watchfiles")
     arguments["command"] = [sys.executable, *sys.orig_argv[1:]]
     script = Path(__file__).parent / "supervisor" / "__main__.py"
+    # As PID 1, the supervisor would lose a signal that arrives before it has installed its handlers.
+    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     os.execv(sys.executable, [sys.executable, "-P", str(script), json.dumps(arguments)])  # noqa: S606
 
 

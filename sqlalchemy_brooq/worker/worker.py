@@ -6,10 +6,10 @@ import asyncio
 import os
 import secrets
 import socket
+import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
-from datetime import timedelta
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
 from typing import Final
 
 from sqlalchemy_brooq.config import Config
@@ -42,7 +42,7 @@ from sqlalchemy_brooq.worker.service import (
 )
 from sqlalchemy_brooq.worker.services.autostop import AutoStop, RunOptions
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.services.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper, Watchdog
+from sqlalchemy_brooq.worker.services.leases import RENEWALS_PER_LEASE, Heartbeat, ProgressWriter, Reaper
 from sqlalchemy_brooq.worker.services.listener import Listener
 from sqlalchemy_brooq.worker.services.loopmonitor import LoopMonitor
 from sqlalchemy_brooq.worker.services.maintenance import MAINTENANCE_TIMEOUT, Retention, Sampler
@@ -50,7 +50,8 @@ from sqlalchemy_brooq.worker.services.presence import Presence
 from sqlalchemy_brooq.worker.services.resolver import Resolver
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 from sqlalchemy_brooq.worker.services.slotmonitor import SlotMonitor
-from sqlalchemy_brooq.worker.store import JobStore
+from sqlalchemy_brooq.worker.services.watchdog import Watchdog
+from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 MIN_STATEMENT_TIMEOUT: Final = 2.0
@@ -70,6 +71,7 @@ JOIN_TIMEOUT: Final = 3.0
 """Seconds to wait at shutdown for the services to exit."""
 ABANDONED_JOIN_TIMEOUT: Final = 0.1
 """Seconds to wait for the threads of handlers that ignored the shutdown."""
+HUNG_MESSAGE: Final = "the handler ignored its attempt_timeout until the worker stopped"
 
 
 class Worker:
@@ -105,7 +107,11 @@ class Worker:
         handlers = options.select(handlers)
         self._handlers = handlers
         self._metrics = metrics
-        self._exited_workers = options.exited_workers
+        self._options = options
+        self._exit_timer = options.exit_timer
+        self._drain_lock = threading.Lock()  # the application may stop the queue while its group does
+        self._hung_before_stop: list[Attempt] = []
+        self._abandoned: list[Attempt] = []
 
         pooler_mode = config.wakeup == "poll"
         self._engine = database.worker_engine(pooler_mode=pooler_mode)
@@ -130,11 +136,19 @@ class Worker:
         self._loop = HandlerLoop(loop)
         async_topics = {topic for topic, handler in handlers.items() if handler.is_async}
         self._executor = Executor(
-            self._tracker, runner, self._loop, config.workers, prefetch, options.max_memory, async_topics
+            self._tracker,
+            runner,
+            self._loop,
+            config.workers,
+            prefetch,
+            options.max_memory,
+            async_topics,
+            burst=options.burst,
         )
 
         self._planner = ClaimPlanner(handlers, limited, prefetch, config.poll_interval.total_seconds())
-        store = self._store(Dispatcher.name)
+        store = self._dispatcher_store = self._store(Dispatcher.name)
+        self._reaper_store = self._store(SHARED)
         self._dispatcher = Dispatcher(store, handlers, self._planner, self._tracker, self._executor, dispatcher_wakeup)
 
         self._loop_monitor = LoopMonitor(
@@ -156,11 +170,12 @@ class Worker:
         temporary = connections.get("maintenance")
         period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
         heartbeat = Heartbeat(self._store("heartbeat", cap_timeout=False), tracker, config.lease)
+        exited, on_left_behind = self._options.exited_workers, self._report_left_behind if self._options.burst else None
         return [
             Watchdog(tracker, self._executor, connections, config, self._handlers, self._autostop, heartbeat.wake),
             self._loop_monitor,
             heartbeat,
-            Reaper(self._store(SHARED), tracker.reporter, self._all_handlers, period, lease, self._exited_workers),
+            Reaper(self._reaper_store, tracker.reporter, self._all_handlers, period, lease, exited, on_left_behind),
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
             self._resolver,
@@ -198,21 +213,17 @@ class Worker:
             raise
         self._log(LogEvent.WORKER_STARTED, f"serves {describe_topics(self._handlers)}")
 
-    def stop(self, schedule_exit: Callable[[], timedelta] | None = None) -> StopReport:
-        """Stop claiming, drain the handlers, write the remaining outcomes and stop all services.
-
-        Args:
-            schedule_exit: Makes sure that the process ends, and returns the time after which the process will have
-                ended. Called if handlers ignore the shutdown. By default, their jobs stay claimed until their leases
-                expire.
-        """
-        running = self._executor.running()
-        hung = [attempt for attempt in running if attempt.hung]
-        summary = pluralize(len(running), "running handler")
-        if hung:
-            summary += f", {len(hung)} of them hung"
-        self._log(LogEvent.WORKER_STOPPING, f"is stopping; {summary}")
-        try:
+    def drain(self) -> None:
+        """Stop claiming, give the handlers their grace period, and interrupt the rest. Further calls only wait."""
+        with self._drain_lock:
+            if self._tracker.is_stopping:
+                return
+            running = self._executor.running()
+            self._hung_before_stop = [attempt for attempt in running if attempt.hung]
+            summary = pluralize(len(running), "running handler")
+            if self._hung_before_stop:
+                summary += f", {len(self._hung_before_stop)} of them hung"
+            self._log(LogEvent.WORKER_STOPPING, f"is stopping; {summary}")
             self._executor.stop_admitting()
             self._dispatcher.stop_claiming()
             self._presence.mark_stopping()
@@ -220,15 +231,34 @@ class Worker:
             if self._autostop.time_to_kill() is not None:
                 self._executor.prepare_for_kill()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
+
+    def abandon(self) -> bool:
+        """Give up on the handlers that are running after `drain`, and return whether there were any.
+
+        Their results are ignored from now on, but their leases are renewed until `stop`.
+        """
+        self._loop_monitor.stop()  # leaving the lifespans may close the loop
+        shutdown = Shutdown("the worker stopped without waiting for this handler")
+        for attempt in self._executor.running():
+            is_hung = attempt in self._hung_before_stop
+            if attempt.give_up(AttemptTimeout(HUNG_MESSAGE) if is_hung else shutdown):
+                self._abandoned.append(attempt)
+                if not is_hung:
+                    self._tracker.reporter.abandoned(attempt.claim, exiting=self._exit_timer is not None)
+            if attempt.given_up:
+                attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
+        return bool(self._abandoned)
+
+    def stop(self) -> StopReport:
+        """Drain the handlers, abandon the rest, write the remaining outcomes and stop all services."""
+        try:
+            self.drain()
         finally:  # a KeyboardInterrupt must not leave the services running
-            time_to_exit = self._autostop.time_to_kill()
-            if schedule_exit and not all(attempt.given_up for attempt in self._executor.running()):
-                time_to_exit = schedule_exit()
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
-            self._fail_hung(hung, time_to_exit)
-            self._abandon(time_to_exit)
+            if self.abandon():
+                self._settle_abandoned(exiting=self._exit_timer is not None and self._exit_timer.wait_for_cleanup())
             # This includes the handlers that were given up earlier, after a timeout or a lost lease.
-            abandoned = sum(attempt.given_up for attempt in running)
+            abandoned = len({attempt for attempt in running if attempt.given_up}.union(self._abandoned))
             unwritten = self._flush()
             self._presence.withdraw()
             self._presence.join(WITHDRAW_TIMEOUT)
@@ -295,8 +325,8 @@ class Worker:
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         rejected = self._resolver.rejected_hooks()
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo, "rejected_hooks": rejected}
-        first_delay = self._config.lease.total_seconds()
-        (left,) = self._shared.fetch_all(jobs_left(), {**parameters, "first_delay": first_delay})
+        rejected_jobs = self._dispatcher_store.quarantined() + self._reaper_store.quarantined()
+        (left,) = self._shared.fetch_all(jobs_left(), {**parameters, "rejected_jobs": rejected_jobs})
         if left.overdue:
             self._services[Reaper.name].wake()
         if left.resolvable:
@@ -306,36 +336,23 @@ class Worker:
             self._dispatcher.wake()
         return any(left)
 
-    def _fail_hung(self, hung: Iterable[Attempt], time_to_exit: timedelta | None) -> None:
-        """Fail the hung attempts that are still running.
+    def _report_left_behind(self, job: ReapedJob) -> None:
+        if job.topic in self._handlers:
+            problem = f"{job.topic} {job.id} has lost its worker {job.requeues} times, so the burst did not wait for it"
+            self._options.on_burst_error(f"{problem}: fix or cancel the job, or set max_requeues on its task")
 
-        An expired lease uses no attempt. If a hung job were left to its lease, it would hang one worker after another.
+    def _settle_abandoned(self, *, exiting: bool) -> None:
+        """Release the jobs of the abandoned handlers if the process is *exiting*, or else leave them to their leases.
+
+        The attempt of a hung handler fails instead. Otherwise its job would hang one worker after another.
         """
-        cause = AttemptTimeout("the handler ignored its attempt_timeout until the worker stopped")
-        for attempt in hung:
-            if attempt.give_up(cause):
-                self._tracker.fail(attempt, cause, time_to_exit)
-
-    def _abandon(self, time_to_exit: timedelta | None) -> None:
-        """Give up on the handlers that ignore the shutdown.
-
-        If the process is going to exit, their jobs are released with a delay of *time_to_exit*. Otherwise the handlers
-        may keep running, so the jobs stay claimed until their leases expire.
-        """
-        cause = Shutdown("the worker stopped without waiting for this handler")
-        abandoned = [attempt for attempt in self._executor.running() if attempt.give_up(cause)]
-        for attempt in self._executor.running():
-            if attempt.given_up:
-                attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
-        for attempt in abandoned:
-            self._tracker.reporter.abandoned(attempt.claim, time_to_exit)
-        if time_to_exit is None:
-            self._dispatcher.abandon(abandoned)
-            return
-        for attempt in abandoned:
-            # Limits count leases, so without a hold the next job would start while this handler is still running.
-            hold = self._limited.concurrency_scope(attempt.claim.topic)
-            self._tracker.settle(attempt, replace(RELEASED, delay=time_to_exit, hold=hold, abandoned=True))
+        for attempt in self._abandoned:
+            if attempt in self._hung_before_stop:
+                self._tracker.fail(attempt, AttemptTimeout(HUNG_MESSAGE), self._autostop.time_to_kill())
+            elif exiting:
+                self._tracker.settle(attempt, RELEASED)
+            else:
+                self._dispatcher.abandon([attempt])
 
     def _flush(self) -> int:
         """Wait for the dispatcher to finish, and return the number of outcomes that were not written in time."""

@@ -22,7 +22,7 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, STANDBY_INDEX, Message, Replica, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize
@@ -45,20 +45,30 @@ _EXIT_USAGE: Final = 2
 
 
 def main(
-    command: Sequence[str], processes: int, log_level: str | None, log_format: str | None, watch: str | None = None
+    command: Sequence[str],
+    processes: int,
+    log_level: str | None,
+    log_format: str | None,
+    watch: str | None = None,
+    *,
+    burst: bool = False,
 ) -> int:
     """Configure logging, run a supervisor, and return its exit code."""
     configure_root_logger(log_level, log_format)
-    return Supervisor(command, processes, watch).run()
+    return Supervisor(command, processes, watch, burst=burst).run()
 
 
 class Supervisor:
     """Keeps *processes* copies of the worker *command* running, and serves their health and metrics.
 
-    If *watch* names a directory, the workers are restarted whenever source code in it changes.
+    If *watch* names a directory, the workers are restarted whenever source code in it changes. In a *burst*, a
+    process that crashes before it can claim a job is not restarted forever.
     """
 
-    def __init__(self, command: Sequence[str], processes: int, watch: str | None = None) -> None:
+    def __init__(
+        self, command: Sequence[str], processes: int, watch: str | None = None, *, burst: bool = False
+    ) -> None:
+        self._burst = burst
         self._watcher = SourceWatcher(watch) if watch else None
         self._command = command
         self._replicas = [Replica(index) for index in range(processes)]
@@ -70,10 +80,6 @@ class Supervisor:
         # Rolling restart: the replicas that are left, and the new process that is starting.
         self._restart_queue: deque[Replica] = deque()
         self._replacement: WorkerProcess | None = None
-
-        # A process that has loaded a slow application, and waits to take the place of the next one that exits.
-        self._standby = Replica(STANDBY_INDEX)
-        self._wants_standby = False
 
         self._started = False  # at least one worker has been ready
         self._slots: dict[int, int] = {}  # of each replica that has been ready
@@ -129,7 +135,7 @@ class Supervisor:
                 process.kill()
         for replica in self._vacant_replicas():
             if replica.start_at <= now:
-                replica.process = self._take_standby(replica) or self._spawn(replica)
+                replica.process = self._spawn(replica)
         any_stopping = any(process.stopping for process in self._processes.values())
         if self._restart_queue and self._replacement is None and not any_stopping:
             self._replace(self._restart_queue.popleft())
@@ -139,8 +145,6 @@ class Supervisor:
     def _vacant_replicas(self) -> list[Replica]:
         # The first worker starts alone, so that a broken application, setting or database is reported only once.
         replicas = self._replicas if self._started else self._replicas[:1]
-        if self._started and self._wants_standby:
-            replicas = [*replicas, self._standby]
         return [] if self._stopping else [replica for replica in replicas if not (replica.process or replica.finished)]
 
     def _ready_processes(self) -> list[WorkerProcess]:
@@ -172,7 +176,6 @@ class Supervisor:
     def _stop_all(self, *, force: bool = False) -> None:
         self._stopping = True
         self._restart_queue.clear()
-        self._discard_standby()
         for process in self._processes.values():
             if force or not process.stopping:
                 process.stop()
@@ -181,46 +184,17 @@ class Supervisor:
         """Restart all workers. Unlike in a rolling restart, the old code takes no more jobs, even if the new fails."""
         log.info("%s has changed; reloading", path)
         self._slots.clear()
-        self._discard_standby()
         for replica in self._replicas:
             replica.failures, replica.start_at = 0, 0.0
         for process in self._processes.values():
             if not process.stopping:
                 process.stop()
 
-    # The standby process
-
-    def _take_standby(self, replica: Replica) -> WorkerProcess | None:
-        """Move the standby process, if there is one, to *replica*. If it is still loading, it starts after that."""
-        process, self._standby.process = self._standby.process, None
-        if process is not None:
-            process.index, process.started_at = replica.index, time.monotonic()
-            if process.loaded:
-                self._start(process)
-        return process
-
-    def _discard_standby(self) -> None:
-        process, self._standby = self._standby.process, Replica(STANDBY_INDEX)
-        if process is not None:
-            process.kill()  # it holds no jobs
-
-    def _announce_standby(self) -> None:
-        if self._standby.process is not None and self._standby.process.loaded:
-            self._standby.failures = 0
-            for process in self._ready_processes():
-                process.channel.send("standby")
-
-    def _on_standby_exit(self, process: WorkerProcess, code: int) -> None:
-        if process is self._standby.process:  # otherwise it was discarded
-            self._standby.process = None
-            log.error("%r %s; restarting in %.1f s", process, _describe_exit(code), _back_off(self._standby))
-
     # Rolling restart
 
     def _begin_rolling_restart(self) -> None:
         log.info("rolling restart of %d processes", len(self._replicas))
         self._restart_queue = deque(self._replicas)
-        self._discard_standby()
         if self._replacement is not None:
             self._replacement.stop()  # it has loaded the previous code, and may be hung
 
@@ -274,7 +248,7 @@ class Supervisor:
             self._selector.unregister(process.channel.socket)
 
     def _on_notice(self, process: WorkerProcess, message: Message) -> None:
-        """Record why a worker is about to exit."""
+        """Record why a worker is about to exit, or why its burst has failed."""
         match message["type"]:
             case "fatal" | "broken":
                 process.exit_reason = message["type"]
@@ -282,6 +256,9 @@ class Supervisor:
                 process.exit_reason = message["type"]
                 process.kill_at = time.monotonic() + process.shutdown_grace + EXIT_TIMEOUT
                 self._replicas[process.index].recycling_until = time.monotonic() + RECYCLE_TIMEOUT
+            case "burst_error":
+                print(f"Error: {message['text']}", file=sys.stderr)
+                self._exit_code = _EXIT_FAILURE
             case "kill":
                 process.exit_reason = "kill"
                 process.kill_at = min(process.kill_at, message["at"])
@@ -300,17 +277,7 @@ class Supervisor:
                 self._stop_all()
                 return
             self._server.start()
-        process.loaded = True
-        self._wants_standby |= message.get("standby", False)
-        if process.index == STANDBY_INDEX:
-            self._announce_standby()
-        else:
-            self._start(process)
-
-    def _start(self, process: WorkerProcess) -> None:
-        process.channel.send(
-            "start", first=not self._started, standby=self._wants_standby, exited=list(self._exited_workers)
-        )
+        process.channel.send("start", first=not self._started, exited=list(self._exited_workers))
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         process.ready = self._started = True
@@ -318,7 +285,6 @@ class Supervisor:
             self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
-        self._announce_standby()
         # Processes that are recycled quickly may never be ready at the same time.
         is_new, count = process.index not in self._slots, len(self._replicas)
         self._slots[process.index] = message["slots"]
@@ -343,8 +309,7 @@ class Supervisor:
                 self._close(process)
                 if status and process.worker_names:
                     self._expire_leases(process)
-                on_exit = self._on_standby_exit if process.index == STANDBY_INDEX else self._on_exit
-                on_exit(process, os.waitstatus_to_exitcode(status))
+                self._on_exit(process, os.waitstatus_to_exitcode(status))
 
     def _close(self, process: WorkerProcess) -> None:
         if not process.channel.at_eof:
@@ -380,7 +345,7 @@ class Supervisor:
             replica.process, self._replacement = self._replacement, None
             replica.restarts += 1
             log.error("%r %s; its replacement takes over", process, _describe_exit(code))
-        elif process.exit_reason in ("recycled", "finished", "kill"):
+        elif process.exit_reason in ("recycled", "finished", "kill") and (process.worker_names or not self._burst):
             self._on_planned_exit(process, replica, code)
         else:
             self._on_crash(process, replica, code)
@@ -407,11 +372,13 @@ class Supervisor:
             log.error("%r could not start; waiting for the code to change", process)
             replica.start_at = math.inf
             return
-        fatal = code == _EXIT_USAGE or process.exit_reason == "fatal" or (code == _EXIT_FAILURE and not self._started)
+        # Once a process can claim jobs, a handler may end it with any code.
+        is_startup_error = code == _EXIT_USAGE or (code == _EXIT_FAILURE and not self._started) or self._burst
+        fatal = process.exit_reason == "fatal" or (is_startup_error and not process.worker_names)
         if fatal and all(other.stopping for other in self._ready_processes()):
-            if self._started:  # otherwise the worker's own error message is enough
+            if self._started or code not in (_EXIT_FAILURE, _EXIT_USAGE):  # otherwise its own error is enough
                 log.error("%r %s and a restart would fail too; shutting down", process, _describe_exit(code))
-            self._exit_code = code
+            self._exit_code = max(code, _EXIT_FAILURE)
             self._stop_all()
             return
         replica.restarts += 1
@@ -434,6 +401,7 @@ class _SignalReader:
         signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
         for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
             signal.signal(signum, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # blocked by the command that executed the supervisor
 
     def read(self) -> Iterator[int]:
         """Yield the signals received since the last call.

@@ -18,15 +18,12 @@ from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 
-KILL_MARGIN: Final = 5.0
-"""Seconds between the grace period and the kill deadline, for interrupting handlers and writing their outcomes."""
-EXIT_TIMEOUT: Final = 6.0
+CLEANUP_TIMEOUT: Final = 5.0
 """Seconds that a process has for its lifespans and exit functions once it has abandoned handlers."""
-RELEASE_DELAY: Final = timedelta(seconds=EXIT_TIMEOUT + 1)
-"""How long the jobs of abandoned handlers wait before they are ready again.
-
-This outlasts the process, and leaves time for a poll to start them within ten seconds of even an immediate exit.
-"""
+RELEASE_TIMEOUT: Final = 0.9
+"""Seconds that the process then has to release their jobs and exit. With the kernel's part, this is below a second."""
+KILL_MARGIN: Final = CLEANUP_TIMEOUT + 3.0
+"""Seconds between the grace period and the kill deadline: to interrupt handlers, clean up and release their jobs."""
 
 StopReason = Literal["finished", "recycled"]
 
@@ -44,22 +41,35 @@ class ProcessKiller:
 
 
 class ExitTimer:
-    """Ends the process, and with it the threads of abandoned handlers, so that their jobs can start elsewhere."""
+    """Limits the cleanup of a process that has abandoned handlers, and then ends the process with code 1.
+
+    Only the exit stops such handlers, so their jobs are released between the cleanup and the exit.
+    """
 
     def __init__(self) -> None:
         self._devnull = os.open(os.devnull, os.O_WRONLY)  # a handler may use up the file descriptors later
-        self._started = threading.Lock()
+        self._cleaned_up = threading.Event()
+        self._cleanup_ends_at = 0.0
 
-    def start(self) -> timedelta:
-        """Schedule an exit with code 1 in `EXIT_TIMEOUT` seconds, unless one is already scheduled.
+    def start(self) -> None:
+        """Begin the time for the cleanup."""
+        self._cleanup_ends_at = time.monotonic() + CLEANUP_TIMEOUT
+        self._exit_in(CLEANUP_TIMEOUT + RELEASE_TIMEOUT)
 
-        Returns:
-            The time after which the process has certainly ended.
-        """
-        if self._started.acquire(blocking=False):
-            # Unlike a Python thread, this timer works while a handler holds the GIL, and after exit functions begin.
-            faulthandler.dump_traceback_later(EXIT_TIMEOUT, file=self._devnull, exit=True)
-        return RELEASE_DELAY
+    def end_cleanup(self) -> None:
+        """Note that the cleanup has finished, which brings the release and the exit forward."""
+        if time.monotonic() < self._cleanup_ends_at:
+            self._exit_in(RELEASE_TIMEOUT)
+            self._cleaned_up.set()
+
+    def wait_for_cleanup(self) -> bool:
+        """Wait until the cleanup has finished or its time is up. Return False at once if the timer was not started."""
+        self._cleaned_up.wait(self._cleanup_ends_at - time.monotonic())
+        return bool(self._cleanup_ends_at)
+
+    def _exit_in(self, seconds: float) -> None:
+        # Unlike a Python thread, this timer works while a handler holds the GIL, and while the interpreter shuts down.
+        faulthandler.dump_traceback_later(seconds, file=self._devnull, exit=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,8 +87,6 @@ class RunOptions:
     schedules: bool = True
     """Whether to fire schedules. In a burst with several processes, only the first process does."""
     max_jobs: int | None = None
-    is_replaceable: Callable[[], bool] = lambda: True
-    """Returns whether another process can take over soon. Until then, `max_jobs` is not enforced."""
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
     is_recyclable: bool = False
@@ -94,6 +102,8 @@ class RunOptions:
 
     If ``None``, the process may outlive the worker, so the handlers' jobs stay claimed until their leases expire.
     """
+    on_burst_error: Callable[[str], None] = lambda _: None
+    """Called with a message if a burst leaves a job behind that keeps killing its process."""
     on_created: Callable[[str], None] = lambda _: None
     """Called with the worker's name before the worker claims a job."""
     exited_workers: Callable[[], Collection[str]] = tuple
@@ -139,12 +149,11 @@ class AutoStop(Service):
         self._scheduler = scheduler
         self._jobs_left = jobs_left
         self._reason: StopReason | None = None
-        self._has_quota = False
-        self._apply_max_jobs()
+        if options.max_jobs:
+            executor.quota = options.max_jobs
 
     def run_once(self) -> float:
         """Check the limits. Request a stop only once all outcomes are written, so that the stop interrupts no job."""
-        self._apply_max_jobs()
         if used := self._executor.exceeded_memory:
             self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
         if self._options.recycling.is_set():
@@ -154,6 +163,7 @@ class AutoStop(Service):
         options = self._options
         if reason:
             self._executor.requeue_waiting()
+        self._executor.start_isolated()
         if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):
             return self.period
         started = time.monotonic()
@@ -184,11 +194,6 @@ class AutoStop(Service):
         if killer is None or killer.deadline is None:
             return None
         return timedelta(seconds=max(0.0, killer.deadline - time.monotonic()))
-
-    def _apply_max_jobs(self) -> None:
-        if self._options.max_jobs and not self._has_quota and self._options.is_replaceable():
-            self._has_quota = True
-            self._executor.limit_total(self._options.max_jobs)
 
     def _stop_taking_jobs(self, reason: StopReason, explanation: str) -> None:
         if self._reason is None:
