@@ -410,6 +410,8 @@ class ClaimState:
     """The length of the job's ``payload`` and ``meta`` as JSON text."""
     payload_rejected: bool = False
     """Whether the payload could not be converted to the handler's arguments, so that the handler was never called."""
+    met_read_only_server: bool = False
+    """Whether a read-only server has rejected a write of this attempt, as happens after a switchover."""
     progress: Progress | None = None
     duration: float | None = None
     """Seconds from the start of the handler until the outcome was decided."""

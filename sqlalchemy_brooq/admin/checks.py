@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import difflib
 import re
-import secrets
 import shlex
 import time
-from collections.abc import Callable, Iterator
-from contextlib import closing, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import StrEnum
@@ -25,7 +24,8 @@ from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import PrivateConnection, limit_connect, short_transaction
+from sqlalchemy_brooq.db.connection import is_direct, limit_connect, short_transaction
+from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
     Difference,
@@ -51,7 +51,6 @@ from sqlalchemy_brooq.util.log import log
 
 QUERY_TIMEOUT: Final = timedelta(seconds=10)
 STARTUP_LOCK_TIMEOUT: Final = "100ms"
-NOTIFY_TIMEOUT: Final = 3.0  # seconds
 MAX_CLOCK_SKEW: Final = 2.0  # seconds
 CLOCK_SAMPLES: Final = 5
 MIN_VERSION: Final = 14
@@ -103,6 +102,7 @@ def run_checks(
     topics: frozenset[str] | None = None,
     reaper_period: timedelta = timedelta(seconds=30),
     wakeup: str = "listen",
+    transactional: Iterable[Database] = (),
     old_transaction: timedelta = timedelta(minutes=10),
     long_wait: timedelta = timedelta(minutes=10),
 ) -> Iterator[Finding]:
@@ -113,6 +113,7 @@ def run_checks(
         topics: The topics that have a handler, or ``None`` if unknown.
         reaper_period: The workers' setting.
         wakeup: The workers' setting.
+        transactional: The databases of the queues that have transactional tasks.
         old_transaction: The age at which an open transaction is a problem.
         long_wait: The age at which a ready job is a problem.
     """
@@ -128,6 +129,8 @@ def run_checks(
     yield from _run(engine, "database", _check_writable)
     yield from _run(engine, "version", _check_version)
     yield from _run(engine, "clock", _check_clock)
+    for database in transactional:
+        yield from _run(engine, "isolation", check_isolation, database)
     (revision,) = _run(engine, "schema", _check_revision)
     yield revision
     if revision.level is Level.OK:
@@ -157,6 +160,7 @@ def check_startup(connection: Connection, queue_name: str | None = None) -> None
 
     These are not errors, because the worker recovers without a restart: after a ``GRANT``, or a standby's promotion.
     """
+    connection.connection.driver_connection.prepare_threshold = None  # type: ignore[union-attr]  # for a pooler
     connection.detach()  # otherwise it would stay open in a pool that the worker may never use
     check_schema(connection)
     findings = [*_check_writable(connection), *_check_version(connection), *_check_privileges(connection)]
@@ -249,29 +253,26 @@ def _measure_skew(connection: Connection) -> tuple[float, float]:
     return latency, server_time - (local_time + latency)
 
 
+def check_isolation(connection: Connection, database: Database) -> Iterator[Finding]:
+    """Report a default isolation level that the transactional tasks of *database* would silently lose."""
+    if level := database.find_strict_isolation(connection):
+        yield _problem(
+            f"the default isolation level is {level}, but transactional tasks run in READ COMMITTED",
+            "make these tasks lock the rows that they change, as with_for_update() does",
+            'then accept the level with Queue(engine.execution_options(isolation_level="READ COMMITTED"))',
+        )
+
+
 def _check_notifications(connection: Connection, wakeup: str) -> Iterator[Finding]:
-    # Behind a pooler in transaction mode, LISTEN succeeds but notifications never arrive.
-    channel = f"brooq_check_{secrets.token_hex(8)}"
-    with (
-        closing(PrivateConnection(connection.engine, pooler_mode=True)) as first,
-        closing(PrivateConnection(connection.engine, pooler_mode=True)) as second,
-        first.driver(timeout=QUERY_TIMEOUT.total_seconds()) as listener,
-        second.driver(timeout=QUERY_TIMEOUT.total_seconds()) as sender,
-    ):
-        listener.autocommit = sender.autocommit = True
-        listener.execute(f"LISTEN {channel}")
-        sender.execute(f"NOTIFY {channel}")
-        with closing(listener.notifies(timeout=NOTIFY_TIMEOUT)) as notifications:
-            delivered = any(notification.channel == channel for notification in notifications)
-    if delivered:
+    if is_direct(connection):
         yield _ok("notifications are delivered")
     elif wakeup == "poll":
-        yield _ok("notifications are not delivered, but QUEUE_WAKEUP=poll does not need them")
+        yield _ok("the connection leads to a pooler, and QUEUE_WAKEUP=poll needs no notifications")
     else:
         yield _problem(
-            "notifications are not delivered, probably because of a pooler in transaction or statement mode",
-            "set QUEUE_WAKEUP=poll, which does not rely on session state",
-            "or connect the workers directly to the server, or through a pooler in session mode",
+            "the connection leads to a pooler, so workers poll instead of listening for notifications",
+            "set QUEUE_WAKEUP=poll to accept this",
+            "or pass a worker_engine with a direct connection to the queue",
         )
 
 

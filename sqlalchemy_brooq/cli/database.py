@@ -34,6 +34,7 @@ from sqlalchemy_brooq.cli.options import (
 from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db.connection import limit_connect, short_transaction
+from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.queue import Queue, queue_state
@@ -196,6 +197,11 @@ def _check_table(
             # The fastest reaper serves all queues, and a single listener is enough to need notifications.
             reaper_period=min(config.reaper_period for config in configs),
             wakeup="poll" if all(config.wakeup == "poll" for config in configs) else "listen",
+            transactional=[
+                state.database if state.is_bound else Database(engine)
+                for state in map(queue_state, queues)
+                if state.registry.has_transactional
+            ],
             old_transaction=old_transaction,
             long_wait=long_wait,
         )

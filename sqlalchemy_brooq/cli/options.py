@@ -28,7 +28,13 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, Transactions, configure_session, short_transaction
+from sqlalchemy_brooq.db.connection import (
+    CONNECT_TIMEOUT,
+    Transactions,
+    adapt_to_pooler,
+    configure_session,
+    short_transaction,
+)
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.errors import ConfigError
@@ -430,9 +436,8 @@ def ensure_bound(queue: Queue) -> None:
             f"the queue has no database: set {URL_VARIABLE}, or call queue.bind(engine) in the application"
         )
     create = create_async_engine if queue_state(queue).needs_async_engine() else create_engine
-    # Polling suggests a pooler in transaction mode, which cannot keep prepared statements.
-    arguments = {"prepare_threshold": None} if queue.config.wakeup == "poll" else {}
-    engine = create(resolve_url(None), connect_args=arguments, pool_size=queue.config.workers, pool_pre_ping=True)
+    engine = create(resolve_url(None), pool_size=queue.config.workers, pool_pre_ping=True)
+    event.listen(sync_engine(engine), "connect", adapt_to_pooler)
     _follow_rotation(sync_engine(engine))
     queue.bind(engine)
 

@@ -40,7 +40,8 @@ from sqlalchemy_brooq.db.sql.common import (
     limit_statements,
     set_client_check_interval,
 )
-from sqlalchemy_brooq.util.compat import has_application_listener, invalidate_pool, socket_of, wrap_connection
+from sqlalchemy_brooq.db.switchover import is_server_read_only
+from sqlalchemy_brooq.util.compat import expire_pool, has_application_listener, socket_of, wrap_connection
 from sqlalchemy_brooq.util.forks import detach_socket
 from sqlalchemy_brooq.util.log import log
 
@@ -82,23 +83,19 @@ class PrivateConnection:
     after a failover, such as read-only mode. Calls from several threads take turns.
 
     The server is told each call's timeout, because closing a socket does not end a statement that waits for a lock.
-    Behind a pooler, that setting must not outlast a transaction, so autocommit mode is not used there.
+    Behind a pooler, nothing may outlast a transaction, so it uses no autocommit mode, session settings or prepared
+    statements there.
 
     Only the thread that holds ``_use_lock`` may touch the driver. psycopg calls libpq without the GIL, so closing the
     connection from another thread would free memory that is in use.
 
     Args:
         engine: The engine whose pool is copied.
-        pooler_mode: Avoid session state, for a pooler in transaction mode: use no prepared statements, and set the
-            isolation level in each transaction.
     """
 
-    def __init__(self, engine: Engine, *, pooler_mode: bool = False) -> None:
+    def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._pooler_mode = pooler_mode
         self._generic_plans = False
-        self._generic_plans_set_on: Connection | None = None
-        self._must_reconnect = False
         self._use_lock = threading.Lock()
         self._next_user_lock = threading.Lock()
         self._pool = engine.pool.recreate()
@@ -109,8 +106,9 @@ class PrivateConnection:
         self._socket = SocketHandle(None)
         self._state_lock = threading.Lock()
         self._deadline: float | None = None
-        self._owns_session = False  # no pooler shares the server's session with other clients
-        self._needs_transactions = True
+        self.is_direct = False
+        """Whether the latest connection led to the server itself, and not to a pooler."""
+        self._autocommit = False
         self._session_timeout: float | None = None  # the timeout that the session's settings enforce
         self._max_milliseconds = MAX_INTEGER  # the application's own statement_timeout
         self._closed = False
@@ -167,15 +165,10 @@ class PrivateConnection:
             self._deadline = None
             return self._socket.abort()
 
-    def enable_pooler_mode(self) -> None:
-        """Switch to *pooler_mode* from the next call. Thread-safe."""
-        self._must_reconnect, self._pooler_mode = not self._pooler_mode, True
-
     def use_generic_plans(self) -> None:
-        """Make the server plan each prepared statement only once, from the next call. Thread-safe.
+        """Make the server plan each prepared statement only once, except behind a pooler. Call this before connecting.
 
-        With array parameters it would replan on every call, which takes longer than executing a small batch. This
-        changes a session setting, so the session must not be shared through a pooler.
+        With array parameters it would replan on every call, which takes longer than executing a small batch.
         """
         self._generic_plans = True
 
@@ -200,10 +193,6 @@ class PrivateConnection:
         self._closed = True
         self.expire(float("inf"))
         self._finish_closing()
-
-    @property
-    def _autocommit(self) -> bool:
-        return self._owns_session and not self._needs_transactions
 
     def _limit_transaction(self, connection: Connection, timeout: float) -> None:
         if timeout != self._session_timeout:
@@ -259,13 +248,11 @@ class PrivateConnection:
         try:
             with self._state_lock:
                 self._deadline = time.monotonic() + timeout
-            if self._must_reconnect or self._closed:
-                self._must_reconnect = False
+            # Reads keep working on a former primary, so an idle worker would otherwise never leave it.
+            if self._closed or (self._connection and self.is_direct and is_server_read_only(self._driver)):
                 self._disconnect()
             with standard_errors(self._engine.dialect):
                 connection = self._connection or self._connect()
-                if self._generic_plans and not self._pooler_mode and self._generic_plans_set_on is not self._connection:
-                    self._set_generic_plans(connection)
                 self.sent_at = time.monotonic()
                 yield connection
         except BaseException as error:
@@ -294,18 +281,19 @@ class PrivateConnection:
         if self._closed:
             raise RuntimeError("the connection was closed while connecting")
         configure_session(self._driver)
-        if self._pooler_mode:
-            # Behind a pooler in transaction mode, the next statement may run in another session.
-            self._driver.prepare_threshold = None
+        self.is_direct = adapt_to_pooler(self._driver, pooled)
         connection = connection.execution_options(isolation_level=READ_COMMITTED)
         with connection.begin():
             session = connection.execute(describe_session()).one()
             end_with_client(connection)
-        self._owns_session = session.pid == _reported_pid(self._driver)
+            if self._generic_plans and self.is_direct:
+                settings = (func.set_config(*pair, False) for pair in _GENERIC_PLAN_SETTINGS.items())
+                # Citus needs the parameter values to plan a statement that it splits up.
+                connection.execute(select(*settings).where(~HAS_CITUS))
         self._session_timeout, self._max_milliseconds = None, session.statement_timeout or MAX_INTEGER
         # A begin listener may use SET LOCAL, which needs a transaction.
-        has_setup = self._pooler_mode or has_application_listener(self._engine, "begin")
-        self._needs_transactions = has_setup or session.isolation != READ_COMMITTED.lower()
+        needs_transactions = has_application_listener(self._engine, "begin") or session.isolation != "read committed"
+        self._autocommit = self.is_direct and not needs_transactions
         self._restore_autocommit(connection)
         return connection
 
@@ -320,16 +308,6 @@ class PrivateConnection:
     def _check_out(self) -> PoolProxiedConnection:
         with self.logins.recording(), standard_errors(self._engine.dialect), limit_connect():
             return self._pool.connect()
-
-    def _set_generic_plans(self, connection: Connection) -> None:
-        # Citus needs the parameter values to plan a statement that it splits up.
-        setting = select(*(func.set_config(*pair, False) for pair in _GENERIC_PLAN_SETTINGS.items())).where(~HAS_CITUS)
-        with contextlib.nullcontext() if self._autocommit else connection.begin():
-            connection.execute(setting)
-        self._generic_plans_set_on = self._connection
-        if not self._owns_session:  # a pooler in session mode
-            self._owns_session = True
-            self._restore_autocommit(connection)
 
 
 class LoginHistory:
@@ -396,8 +374,9 @@ def check_out(engine: Engine, guard: Guard | None = None) -> Connection:
 def _check_out(engine: Engine) -> Connection:
     connection = _connect(engine)
     try:
-        if isinstance(engine.pool, QueuePool) and _may_be_dead(connection.connection) and not _ping(connection):
-            invalidate_pool(connection)
+        if isinstance(engine.pool, QueuePool) and not _is_usable(connection):
+            expire_pool(connection)
+            connection.invalidate()
             connection.close()
             connection = _connect(engine)
         is_exclusive = isinstance(engine.pool, QueuePool) or type(engine.pool) is NullPool  # other pools share theirs
@@ -475,6 +454,30 @@ def forget_client_checks(connection: Connection) -> None:
     connection.info.pop(_CLIENT_CHECKS_ENABLED, None)
 
 
+def is_direct(connection: Connection) -> bool:
+    """Return whether *connection* leads to the server itself. A pooler makes up the process ID that it reports."""
+    return bool(
+        connection.scalar(select(func.pg_backend_pid())) == _reported_pid(connection.connection.driver_connection)
+    )
+
+
+def adapt_to_pooler(dbapi_connection: Any, entry: ConnectionPoolEntry | PoolProxiedConnection) -> bool:
+    """Turn off the prepared statements of a new psycopg connection to a pooler, and return whether it `is_direct`.
+
+    This is also a ``connect`` listener for the engines that the library creates.
+    """
+    driver: Any = entry.driver_connection
+    threshold, driver.prepare_threshold = driver.prepare_threshold, None
+    with contextlib.closing(dbapi_connection.cursor()) as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        (pid,) = cursor.fetchone()
+    dbapi_connection.commit()
+    if pid != _reported_pid(driver):
+        return False
+    driver.prepare_threshold = threshold
+    return True
+
+
 def _reported_pid(driver_connection: Any) -> int | None:
     """Return the process ID that was reported at login. A pooler makes it up."""
     if hasattr(driver_connection, "get_server_pid"):  # asyncpg
@@ -500,6 +503,19 @@ def _driver_cursor(connection: Connection) -> Iterator[Any]:
         yield cursor
 
 
+def _is_usable(connection: Connection) -> bool:
+    """Return False if a pooled connection is dead, or if a ping shows that its server has become read-only."""
+    if not _may_be_dead(connection.connection):
+        return True
+    driver = connection.connection.driver_connection
+    try:
+        was_read_only = is_server_read_only(driver)  # an engine for a replica keeps its connections
+        _ping(connection)
+    except Exception:  # noqa: BLE001 - asyncpg also raises errors that are not the DBAPI's
+        return False
+    return was_read_only or not is_server_read_only(driver)
+
+
 def _may_be_dead(pooled: PoolProxiedConnection) -> bool:
     """Return whether the connection was idle for a while, or has unread data such as the server's last message."""
     now = time.monotonic()
@@ -510,12 +526,10 @@ def _may_be_dead(pooled: PoolProxiedConnection) -> bool:
     return True
 
 
-def _ping(connection: Connection) -> bool:
+def _ping(connection: Connection) -> None:
     dbapi_connection: Any = connection.connection.dbapi_connection
-    with contextlib.suppress(Exception):  # asyncpg also raises errors that are not the DBAPI's
-        dbapi_connection.commit()  # a ping switches to autocommit mode
-        return connection.dialect.do_ping(dbapi_connection)
-    return False
+    dbapi_connection.commit()  # a ping switches to autocommit mode
+    connection.dialect.do_ping(dbapi_connection)
 
 
 def _guarded_ping(dialect: Dialect, dbapi_connection: Any) -> bool:

@@ -21,15 +21,17 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
-from sqlalchemy import Dialect, Engine, StaticPool, create_engine, event
+from sqlalchemy import Connection, Dialect, Engine, StaticPool, create_engine, event
 from sqlalchemy.dialects.postgresql.base import PGDialect
 from sqlalchemy.exc import DisconnectionError, OperationalError, SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED, is_autocommit
+from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED, adapt_to_pooler, is_autocommit
 from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.sql.enqueue import default_isolation
+from sqlalchemy_brooq.db.switchover import watch_for_switchover
 from sqlalchemy_brooq.errors import LifecycleError, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
 from sqlalchemy_brooq.util import compat
@@ -75,6 +77,8 @@ class Database:
         self._derived_from: object = None
         self._second_pool = _SecondPool()
         weakref.finalize(self, self._second_pool.close)
+        watch_for_switchover(engine.dialect)
+        watch_for_switchover((worker_engine or engine).dialect)
 
     @property
     def is_simulated(self) -> bool:
@@ -134,17 +138,18 @@ class Database:
                     return cls
         return AsyncSession if isinstance(self.engine, AsyncEngine) else Session
 
-    def worker_engine(self, *, pooler_mode: bool = False) -> Engine:
+    def worker_engine(self) -> Engine:
         """Return the psycopg engine for the worker's own connections, creating one if necessary."""
         require_postgresql(self.engine.dialect)
         source = sync_engine(self._worker_engine or self.engine)
         if not needs_psycopg_engine(source):
             return source
         # The dashboard may have asked for the engine before the application was fully configured.
-        inputs = compat.event_listeners(source), pooler_mode
+        inputs = compat.event_listeners(source)
         if self._derived is None or inputs != self._derived_from:
             self.close()
-            self._derived, self._derived_from = create_psycopg_engine(source, pooler_mode=pooler_mode), inputs
+            self._derived, self._derived_from = create_psycopg_engine(source), inputs
+            watch_for_switchover(self._derived.dialect)
         return self._derived
 
     def engine_with_second_pool(self) -> Engine:
@@ -165,16 +170,30 @@ class Database:
         """Raise `LifecycleError` if the worker needs sessions, and zope.sqlalchemy would forbid their ``commit()``."""
         if not (has_transactional or self._session_factory):
             return
-        try:
-            session = (self.async_sessions() or self.sessions(sync_engine(self.engine)))()
-        except Exception:  # noqa: BLE001 - the factory may need a context that only middleware provides
-            return
-        sync_session: Any = getattr(session, "sync_session", session)
-        if compat.is_managed_by_zope(sync_session):
+        if (session := self._sample_session()) is not None and compat.is_managed_by_zope(session):
             raise LifecycleError(
                 "the queue's sessions are registered with zope.sqlalchemy, so the worker cannot commit them:"
                 " pass a session_factory that is not, such as a separate sessionmaker(engine)"
             )
+
+    def find_strict_isolation(self, connection: Connection) -> str | None:
+        """Return the default isolation level of the application's sessions, if it is stricter than READ COMMITTED.
+
+        Args:
+            connection: A connection of the `worker_engine`.
+        """
+        engine = bind = sync_engine(self.engine)
+        if (session := self._sample_session()) is not None and session.bind is not None:
+            bind = session.bind.engine
+        level = (
+            engine.get_execution_options().get("isolation_level")
+            or bind.get_execution_options().get("isolation_level")
+            or compat.engine_isolation_level(bind.dialect)
+        )
+        if level is None or level.upper() == "AUTOCOMMIT":
+            level = self._server_isolation(connection)
+        level = level.upper().replace("_", " ")
+        return level if level in ("REPEATABLE READ", "SERIALIZABLE") else None
 
     @contextlib.contextmanager
     def explain_connect_errors(self) -> Iterator[None]:
@@ -202,6 +221,26 @@ class Database:
         self._second_pool.close()
         if self._derived is not None:
             self._derived.dispose()
+
+    def _sample_session(self) -> Session | None:
+        """Return an unused session like those of transactional handlers, or ``None`` if the factory fails."""
+        try:
+            session: Any = (self.async_sessions() or self.sessions(sync_engine(self.engine)))()
+        except Exception:  # noqa: BLE001 - the factory may need a context that only middleware provides
+            return None
+        sync_session: Session = getattr(session, "sync_session", session)
+        return sync_session
+
+    def _server_isolation(self, connection: Connection) -> str:
+        """Return the server's default isolation level for the role and the options of the application's engine."""
+        if self._worker_engine is not None:  # it may log in differently
+            with (
+                contextlib.suppress(LifecycleError, SQLAlchemyError),
+                create_psycopg_engine(self.engine).connect() as own,
+            ):
+                own.detach()  # closes it at the end of the block
+                return str(own.scalar(default_isolation()))
+        return str(connection.scalar(default_isolation()))
 
     def _async_sessions(self, engine: AsyncEngine) -> Callable[[], AsyncSession]:
         return self._application_sessions() or async_sessionmaker(engine, class_=self.session_class())
@@ -291,8 +330,8 @@ def needs_psycopg_engine(engine: Engine | AsyncEngine) -> bool:
     return engine.dialect.is_async or engine.dialect.driver != "psycopg"
 
 
-def create_psycopg_engine(engine: Engine | AsyncEngine, *, pooler_mode: bool = False) -> Engine:
-    """Create a sync psycopg engine that connects like *engine*. With *pooler_mode*, it does not prepare statements.
+def create_psycopg_engine(engine: Engine | AsyncEngine) -> Engine:
+    """Create a sync psycopg engine that connects like *engine*. Behind a pooler, it prepares no statements.
 
     Raises:
         LifecycleError: *engine* has a setting that psycopg cannot reproduce. A listener that needs its own driver
@@ -306,8 +345,6 @@ def create_psycopg_engine(engine: Engine | AsyncEngine, *, pooler_mode: bool = F
         _, own = derived.dialect.create_connect_args(derived.url)
         defaults = {"context": own.get("context"), "connect_timeout": CONNECT_TIMEOUT}
         options = defaults | _connect_options(source, record, list(args), dict(source_options))
-        if pooler_mode:
-            options["prepare_threshold"] = None
         return derived.dialect.connect(**options)
 
     derived = create_engine(
@@ -317,6 +354,7 @@ def create_psycopg_engine(engine: Engine | AsyncEngine, *, pooler_mode: bool = F
         json_deserializer=compat.json_deserializer(source.dialect),
         hide_parameters=source.hide_parameters,
     )
+    event.listen(derived, "connect", adapt_to_pooler)
     inherited = source.get_execution_options().items()
     derived.update_execution_options(**{k: v for k, v in inherited if k not in _IGNORED_EXECUTION_OPTIONS})
     class_level = compat.event_listeners(derived)

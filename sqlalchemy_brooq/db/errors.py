@@ -23,6 +23,7 @@ from sqlalchemy_brooq.util.compat import wrap_error
 _T = TypeVar("_T")
 
 DATA_EXCEPTION: Final = "22"
+READ_ONLY_TRANSACTION: Final = "25006"
 IN_FAILED_TRANSACTION: Final = "25P02"
 DEADLOCK_DETECTED: Final = "40P01"
 INSUFFICIENT_PRIVILEGE: Final = "42501"

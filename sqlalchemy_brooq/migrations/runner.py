@@ -22,7 +22,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.schema import DropTable
 
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, configure_session
+from sqlalchemy_brooq.db.connection import READ_COMMITTED, adapt_to_pooler, configure_session, is_direct
 from sqlalchemy_brooq.db.errors import INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
     REVISIONS,
@@ -85,8 +85,7 @@ def migrate(
     Concurrent calls wait for each other. A table that the application's own alembic migrations created is left
     unchanged, and the result says so. The same goes for a newer table that is compatible with this version. The table
     is created in the schema that ``set_schema``, the engine's ``schema_translate_map`` or its ``search_path`` selects,
-    which must exist. The lock is held at session level: if you use a connection pooler in transaction mode, pass the
-    URL of the server itself.
+    which must exist. Behind a pooler, the call needs two connections.
 
     Args:
         database: An ``Engine`` or a URL.
@@ -233,6 +232,7 @@ def _get_engine(database: Engine | URL | str) -> Engine:
         raise ConfigError([f"the driver {engine.driver} is asynchronous: use postgresql+psycopg for migrations"])
     if engine.driver == "psycopg":
         sa.event.listen(engine, "connect", configure_session, insert=True)  # before SQLAlchemy reads the server version
+        sa.event.listen(engine, "connect", adapt_to_pooler)
     return engine
 
 
@@ -243,16 +243,19 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
     The lock is polled. A session that waits in ``pg_advisory_lock()`` holds a snapshot, and would deadlock with a
     ``CREATE INDEX CONCURRENTLY`` in the running migration.
     """
-    deadline = time.monotonic() + timeout.total_seconds()
     engine = _get_engine(database)
     with standard_errors(engine.dialect), engine.connect() as connection:
         connection.execution_options(isolation_level=READ_COMMITTED)  # AUTOCOMMIT could leave half a migration
-        while not connection.scalar(catalog_sql.try_advisory_lock(LOCK_KEY)):
+        if not is_direct(connection):
+            # A lock of the session would pass to the pooler's other clients, so a second transaction holds it.
             connection.commit()
-            if time.monotonic() >= deadline:
-                holders = catalog_sql.advisory_lock_holders(LOCK_KEY)
-                raise _blocked_error(connection, "another migration is running", holders, timeout)
-            time.sleep(_RETRY_SECONDS)
+            with engine.connect().execution_options(isolation_level=READ_COMMITTED) as holder:
+                _wait_for_lock(holder, timeout, local=True)
+                # Unlike the query before it, this leaves no snapshot for CREATE INDEX CONCURRENTLY to wait for.
+                holder.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 0")
+                yield connection
+            return
+        _wait_for_lock(connection, timeout, local=False)
         # For the statements outside the migration's transaction. Zero would disable the timeout.
         limit = f"{max(server_timeout(timeout), 1)}ms"
         original = connection.scalar(set_lock_timeout(local=False), {"limit": limit})
@@ -268,6 +271,16 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
                     connection.commit()
             except DBAPIError:
                 connection.invalidate()  # disconnecting releases the lock too
+
+
+def _wait_for_lock(connection: Connection, timeout: timedelta, *, local: bool) -> None:
+    deadline = time.monotonic() + timeout.total_seconds()
+    while not connection.scalar(catalog_sql.try_advisory_lock(LOCK_KEY, local=local)):
+        connection.commit()
+        if time.monotonic() >= deadline:
+            holders = catalog_sql.advisory_lock_holders(LOCK_KEY)
+            raise _blocked_error(connection, "another migration is running", holders, timeout)
+        time.sleep(_RETRY_SECONDS)
 
 
 def _blocked_error(connection: Connection, reason: str, holders: sa.Executable, timeout: timedelta) -> MigrationBlocked:

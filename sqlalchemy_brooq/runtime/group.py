@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from sqlalchemy.exc import OperationalError
 
-from sqlalchemy_brooq.admin.checks import check_startup
 from sqlalchemy_brooq.db.connection import wait_for_database
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.runtime.lifecycle import QueueState
@@ -112,7 +111,7 @@ class QueueGroup:
             return self._has_several and isinstance(error, OperationalError)
 
         name = f"the database of {self.queues[queue]}" if self._has_several else "the database"
-        check = partial(check_startup, queue_name=self._log_name(queue))
+        check = partial(queue.check_database, options=options, queue_name=self._log_name(queue))
         with queue.app_context(), untraced(), queue.database.explain_connect_errors():
             wait_for_database(queue.worker_engine(), check, self._stopping, name, should_retry)
 

@@ -11,10 +11,10 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from sqlalchemy import Engine
+from sqlalchemy import Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
-from sqlalchemy_brooq.admin.checks import check_startup
+from sqlalchemy_brooq.admin.checks import check_isolation, check_startup
 from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.config import Config, warn_about_unread_variables
 from sqlalchemy_brooq.db.connection import short_transaction
@@ -91,7 +91,7 @@ class QueueState:
 
     def worker_engine(self) -> Engine:
         """Return the psycopg engine that the worker connects with."""
-        return self.database.worker_engine(pooler_mode=self.config.wakeup == "poll")
+        return self.database.worker_engine()
 
     def engine_for_sync_call(self, name: str) -> Engine:
         """Return the engine for the blocking queue method *name*, or raise `LifecycleError`.
@@ -174,7 +174,7 @@ class QueueState:
                 self.database.explain_connect_errors(),
                 short_transaction(self.worker_engine()) as connection,
             ):
-                check_startup(connection)
+                self.check_database(connection, RunOptions())
             lifespans = Lifespans(HandlerLoop(loop))
             try:
                 self._start_worker(lifespans, RunOptions(), canceled.is_set)
@@ -182,6 +182,13 @@ class QueueState:
                 lifespans.leave(self._grace_ends_at())
                 raise
             self._lifespans = lifespans
+
+    def check_database(self, connection: Connection, options: RunOptions, queue_name: str | None = None) -> None:
+        """Run the startup checks for a worker with *options*, on a *connection* of the `worker_engine`."""
+        check_startup(connection, queue_name)
+        if any(handler.options.transactional for handler in options.select(self.registry.handlers).values()):
+            for problem in check_isolation(connection, self.database):
+                raise LifecycleError(f"{problem.text}: {'; '.join(problem.advice)}")
 
     def start_in_group(self, lifespans: Lifespans, options: RunOptions, is_canceled: Callable[[], bool]) -> Worker:
         """Like `start`, for a caller that has checked the database, and that leaves *lifespans* in the end."""

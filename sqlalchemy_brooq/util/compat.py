@@ -171,11 +171,14 @@ def wrap_error(error: Exception, dialect: Dialect) -> DBAPIError:
     return cast("DBAPIError", DBAPIError.instance(None, None, error, dialect.loaded_dbapi.Error, dialect=dialect))
 
 
-def invalidate_pool(connection: Connection) -> None:
-    """Invalidate *connection* and all others that its pool has opened so far, as SQLAlchemy does on a disconnect."""
-    pooled = connection.connection
-    connection.invalidate()
-    connection.engine.pool._invalidate(pooled)  # noqa: SLF001
+def expire_pool(connection: Connection) -> None:
+    """Make the pool replace *connection* and all others that it has opened so far, each at its next checkout."""
+    connection.engine.pool._invalidate(connection.connection, _checkin=False)  # noqa: SLF001
+
+
+def engine_isolation_level(dialect: Dialect) -> str | None:
+    """Return the ``isolation_level`` that was passed to ``create_engine``, without connecting."""
+    return cast("str | None", cast("Any", dialect)._on_connect_isolation_level)  # noqa: SLF001
 
 
 def socket_of(driver_connection: Any) -> Any:

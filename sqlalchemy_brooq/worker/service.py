@@ -243,9 +243,8 @@ class WorkerConnections:
     The watchdog enforces their timeouts, and the worker closes them.
     """
 
-    def __init__(self, engine: Engine, *, pooler_mode: bool) -> None:
+    def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._pooler_mode = pooler_mode
         self._connections: dict[str, PrivateConnection] = {}
 
     def __iter__(self) -> Iterator[PrivateConnection]:
@@ -254,7 +253,7 @@ class WorkerConnections:
     def get(self, name: str) -> PrivateConnection:
         """Return the connection called *name*, which connects on first use. Call this before the worker starts."""
         if name not in self._connections:
-            self._connections[name] = PrivateConnection(self._engine, pooler_mode=self._pooler_mode)
+            self._connections[name] = PrivateConnection(self._engine)
         return self._connections[name]
 
     def transactions(self, name: str, timeout: float) -> Transactions:

@@ -107,9 +107,9 @@ class Worker:
         self._metrics = metrics
         self._exited_workers = options.exited_workers
 
-        pooler_mode = config.wakeup == "poll"
-        self._engine = database.worker_engine(pooler_mode=pooler_mode)
-        self._connections = WorkerConnections(self._engine, pooler_mode=pooler_mode)
+        self._engine = database.worker_engine()
+        self._connections = WorkerConnections(self._engine)
+        self._connections.get(Dispatcher.name).use_generic_plans()
         self._shared = ServiceConnection(self._connections.get(SHARED), self._timeout())
 
         with_max_requeues = {topic for topic, handler in handlers.items() if handler.options.max_requeues is not None}

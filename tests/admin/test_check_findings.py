@@ -26,12 +26,12 @@ from tests.support.commands import invoke, render_url
 from tests.support.doc_pages import read_table
 from tests.support.incident import insert_worker
 from tests.support.processes import ROOT
-from tests.support.proxies import without_notifications
+from tests.support.proxies import with_made_up_pid
 from tests.support.queues import MakeQueue
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("short_notify_timeout")]
+pytestmark = pytest.mark.extended
 
 
 def test_command_reports_passed_and_skipped_checks(database_url: URL) -> None:
@@ -77,8 +77,8 @@ def test_clock_skew(engine: Engine, monkeypatch: pytest.MonkeyPatch, shift: int,
     assert "NTP" in problem.advice[0]
 
 
-def test_undelivered_notifications(database_url: URL) -> None:
-    with without_notifications(database_url) as url:
+def test_pooler(database_url: URL) -> None:
+    with with_made_up_pid(database_url) as url:
         engine = create_engine(url, poolclass=NullPool)
 
         assert "set QUEUE_WAKEUP=poll" in single_problem(engine, "wake-up").advice[0]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 
-import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
 from sqlalchemy_brooq.admin.checks import Level, run_checks
@@ -13,8 +12,6 @@ from tests.support.catalogs import run_sql
 from tests.support.checks import findings_for, single_problem
 from tests.support.commands import invoke
 from tests.support.rows import insert_jobs
-
-pytestmark = pytest.mark.usefixtures("short_notify_timeout")
 
 
 def test_unreachable_server() -> None:

@@ -16,7 +16,7 @@ from tests.support.checks import ANY_AGE, findings_for, single_problem, wait_for
 from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("short_notify_timeout")]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -30,8 +30,8 @@ def record_notifying(engine: Engine) -> Iterator[list[bool]]:
     """Collect, for each notification, whether its transaction had written anything."""
     has_written: list[bool] = []
 
-    def record(_connection: Any, cursor: Any, statement: str, parameters: Any, *_: Any) -> None:
-        if "pg_notify" in statement and "echo:" not in str(parameters):
+    def record(_connection: Any, cursor: Any, statement: str, *_: Any) -> None:
+        if "pg_notify" in statement:
             has_written.append(cursor.connection.execute("SELECT pg_current_xact_id_if_assigned()").fetchone()[0])
 
     event.listen(engine, "before_cursor_execute", record)

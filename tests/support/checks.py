@@ -12,17 +12,11 @@ from typing import Any
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine
 
-from sqlalchemy_brooq.admin import checks
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
 from tests.support.catalogs import run_sql
 from tests.support.waiting import eventually
 
 ANY_AGE = timedelta(0)
-
-
-@pytest.fixture
-def short_notify_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checks, "NOTIFY_TIMEOUT", 0.5)
 
 
 def findings_for(engine: Engine, check: str | None = None, **options: Any) -> list[Finding]:

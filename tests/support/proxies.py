@@ -1,4 +1,4 @@
-"""PostgreSQL proxies that drop notifications, like a transaction pooler, or all responses."""
+"""PostgreSQL proxies that make up the process ID, like a pooler, or drop all responses."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from typing import Final
 
 from sqlalchemy import URL
 
-NOTIFICATION: Final = b"A"
-"""The type byte of a NotificationResponse message."""
+BACKEND_KEY_DATA: Final = b"K"
+"""The type byte of the message that has the server's process ID."""
 _HEADER_SIZE: Final = 5
 
 
 @contextmanager
-def without_notifications(url: URL) -> Iterator[URL]:
-    """Yield the URL of a proxy that drops notifications."""
-    with _proxy(url, _drop_notifications) as proxy_url:
+def with_made_up_pid(url: URL) -> Iterator[URL]:
+    """Yield the URL of a proxy that looks like a pooler in session mode."""
+    with _proxy(url, _replace_pid) as proxy_url:
         yield proxy_url
 
 
@@ -85,12 +85,13 @@ def _forward(client: socket.socket, upstream: socket.socket) -> None:
         upstream.shutdown(socket.SHUT_WR)
 
 
-def _drop_notifications(client: socket.socket, upstream: socket.socket) -> None:
+def _replace_pid(client: socket.socket, upstream: socket.socket) -> None:
     with suppress(OSError, ValueError), client, upstream, upstream.makefile("rb") as stream:
         while header := stream.read(_HEADER_SIZE):
             body = stream.read(int.from_bytes(header[1:], "big") - 4)
-            if header[:1] != NOTIFICATION:
-                client.sendall(header + body)
+            if header[:1] == BACKEND_KEY_DATA:
+                body = b"\x7f" + body[1:]
+            client.sendall(header + body)
 
 
 def _mute(silent: threading.Event, client: socket.socket, upstream: socket.socket) -> None:

@@ -71,9 +71,11 @@ class QueueHarness:
             self.queue_engine = make_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
         else:
             self.queue_engine = make_engine(url, **options)
-        self.queue = brooq.Queue(
-            self.queue_engine, fast_config(**settings), metrics_registry=self.registry, **queue_options
-        )
+        if options.get("isolation_level") in ("REPEATABLE READ", "SERIALIZABLE"):
+            accepted = self.queue_engine.execution_options(isolation_level="READ COMMITTED")
+        else:
+            accepted = self.queue_engine
+        self.queue = brooq.Queue(accepted, fast_config(**settings), metrics_registry=self.registry, **queue_options)
 
     @property
     def loop_thread(self) -> threading.Thread | None:

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import free_port
 from tests.support.handlers import sync_and_async
 from tests.support.local_postgres import LocalPostgres
-from tests.support.queues import create_probe_table
+from tests.support.queues import add_jobs, create_probe_table
 from tests.support.sync_async import QueueHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -168,7 +168,7 @@ def _async(url: URL) -> URL:
 class FailoverHarness(QueueHarness):
     """A worker for the generated load, and for ``held`` jobs, which run until `release` is set."""
 
-    def __init__(self, kind: str, engine: Engine, url: URL, **settings: str) -> None:
+    def __init__(self, kind: str, engine: Engine, url: URL, **settings: Any) -> None:
         # A long lease keeps the reaper out of these tests.
         super().__init__(kind, engine, url, {"pool_pre_ping": True}, {}, {"lease": "60s", **settings})
         self.release = threading.Event()
@@ -277,6 +277,35 @@ def test_read_only_standby_is_treated_as_outage(
         eventually(lambda: job_row(engine, running)["state"] == "done", RECOVERY_TIMEOUT)
         assert job_row(engine, running)["attempts"] == 1
         eventually(lambda: harness.is_healthy, RECOVERY_TIMEOUT)
+
+
+@sync_and_async
+def test_planned_switchover_costs_no_attempts(cluster: Cluster, engine: Engine, kind: str) -> None:
+    """The former primary keeps running and stays connected, but is read-only."""
+    harness = FailoverHarness(kind, engine, cluster.url, max_attempts=1)
+
+    def own_session(claim: brooq.Claim) -> None:
+        with Session(harness.sync_engine) as session, session.begin():
+            session.execute(PROBE, {"job_id": claim.id})
+
+    async def own_async_session(claim: brooq.Claim) -> None:
+        async with AsyncSession(harness.async_engine) as session, session.begin():
+            await session.execute(PROBE, {"job_id": claim.id})
+
+    harness.queue.register("own", own_async_session if kind == "async" else own_session)
+    with harness, disposing(create_engine(cluster.standby.url())) as promoted:
+        harness.add(*(brooq.Job(topic) for topic in ("inside", "own") * 20))
+        eventually(lambda: count(engine, DONE) == 40)
+
+        query_server(cluster.primary, "ALTER SYSTEM SET default_transaction_read_only = on")
+        query_server(cluster.primary, "SELECT pg_reload_conf()")
+        cluster.catch_up()
+        cluster.promote()
+        add_jobs(promoted, *(brooq.Job(topic) for topic in ("own", "inside") * 20))
+
+        eventually(lambda: count(promoted, DONE) == 80, 30)
+        assert count(promoted, "SELECT count(*) FROM probe") == 80
+        eventually(lambda: harness.is_healthy)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="requires /proc")

@@ -6,10 +6,8 @@ import asyncio
 import logging
 import re
 import threading
-import time
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from functools import partial
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -48,8 +46,8 @@ SESSION_STATE = re.compile(
     r"|\bset_config\((?!.*,\s*('t'|'on'|true)\s*\))",
     re.IGNORECASE,
 )
-#: Sent by PgBouncer for a client with a name, and by ``check`` to find out whether notifications arrive.
-HARMLESS = ("SET application_name=", "LISTEN brooq_check_")
+#: Sent by PgBouncer for a client with a name.
+HARMLESS = "SET application_name="
 #: Sent by asyncpg for type introspection, and by PgBouncer to match asyncpg's spelling of the encoding.
 ASYNCPG_INTERNAL = re.compile(r"set_config\('jit'|SET client_encoding=")
 
@@ -225,13 +223,6 @@ def exists(engine: Engine, job_id: Any) -> bool:
         return bool(connection.scalar(text("SELECT count(*) FROM job WHERE id = :id"), {"id": job_id}))
 
 
-def has_polled_since(queue: brooq.Queue, since: float) -> bool:
-    elapsed, health = time.monotonic() - since, queue.health()
-    assert health is not None
-    polling = {"dispatcher", "reaper", "resolver", "scheduler"}
-    return all(service.age < elapsed for service in health.loops if service.name in polling)
-
-
 def test_listen_falls_back_to_polling(
     make_queue: MakeQueue,
     pooled: PooledServer,
@@ -242,13 +233,9 @@ def test_listen_falls_back_to_polling(
     # The engine allows prepared statements, so the worker has to disable them itself.
     queue = make_queue(make_engine(poolclass=NullPool), workers=6)
     queue.handler("t")(lambda _: None)
-    start = len(pooled.server.log.read_text())
+    begin = len(pooled.server.log.read_text())
 
     with caplog.at_level(logging.WARNING), queue:
-        eventually(lambda: "LISTEN received no notification (transaction pooler?); polling instead" in caplog.text)
-        eventually(partial(has_polled_since, queue, time.monotonic()))  # statements already in progress may still fail
-        caplog.clear()
-        begin = len(pooled.server.log.read_text())
         for _ in range(20):
             with engine.begin() as connection:
                 connection.execute(text("INSERT INTO job (topic) SELECT 't' FROM generate_series(1, 10)"))
@@ -261,20 +248,34 @@ def test_listen_falls_back_to_polling(
     assert health.healthy, health
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
     assert_no_session_state(pooled, begin)
-    # Not even before the fallback: the setting would leak into other clients' sessions.
-    assert "plan_cache_mode" not in pooled.server.log.read_text()[start:]
+    assert "connected to a pooler, so it polls" in caplog.text
+
+
+def test_migration_uses_no_session_state() -> None:
+    with pgbouncer() as pooled:
+        migrate(pooled.url, to="brooq0001")
+        migrate(pooled.url)
+
+        assert [statement for _, statement in pooled.statements() if SESSION_STATE.search(statement)] == []
+        assert not migrate(pooled.direct, lock_timeout="1s").changed
 
 
 def test_direct_worker_engine_receives_notifications(
-    make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+    make_queue: MakeQueue,
+    pooled: PooledServer,
+    engine: Engine,
+    make_engine: Callable[..., Any],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(search, "FOLLOW_UP_DELAY", 0.0)  # otherwise the follow-up could find the second job
     pooled_engine = make_engine()
     queue = make_queue(pooled_engine, options={"worker_engine": engine}, poll_interval="1h")
     queue.handler("t")(lambda _: None)
 
+    begin = len(pooled.server.log.read_text())
+
     with queue:
-        eventually(lambda: count_listeners(engine) == 1)
+        eventually(lambda: "LISTEN" in pooled.server.log.read_text()[begin:])
         with Session(pooled_engine) as session, session.begin():
             session.add(brooq.Job("t"))
         eventually(lambda: count_by_state(engine) == {"done": 1})
@@ -283,12 +284,6 @@ def test_direct_worker_engine_receives_notifications(
             connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
             connection.execute(text("SELECT pg_notify('brooq', 't')"))
         eventually(lambda: count_by_state(engine) == {"done": 2})
-
-
-def count_listeners(engine: Engine) -> int:
-    with engine.connect() as connection:
-        query = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_notify%' OR query LIKE 'LISTEN%'"
-        return int(connection.execute(text(query)).scalar_one())
 
 
 def test_every_feature(tmp_path: Path) -> None:

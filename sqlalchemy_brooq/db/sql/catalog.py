@@ -262,9 +262,10 @@ def lagging_standbys(transactions: int) -> TextClause:
     """).bindparams(transactions=transactions)
 
 
-def try_advisory_lock(key: int) -> AnySelect:
-    """Take a session-level advisory lock without waiting; returns whether it was acquired."""
-    return select(func.pg_try_advisory_lock(literal(key, BigInteger)))
+def try_advisory_lock(key: int, *, local: bool = False) -> AnySelect:
+    """Take an advisory lock for the session or, if *local*, the transaction; returns whether it was free."""
+    lock = func.pg_try_advisory_xact_lock if local else func.pg_try_advisory_lock
+    return select(lock(literal(key, BigInteger)))
 
 
 def advisory_unlock(key: int) -> AnySelect:
@@ -302,9 +303,8 @@ def is_blocking_lock_holder() -> Executable:
 
 @cache
 def describe_session() -> Executable:
-    """Select the session's ``pid``, its default ``isolation`` level, and its ``statement_timeout`` in milliseconds."""
+    """Select the session's default ``isolation`` level, and its ``statement_timeout`` in milliseconds."""
     return select(
-        func.pg_backend_pid().label("pid"),
         func.current_setting("default_transaction_isolation").label("isolation"),
         statement_timeout().label("statement_timeout"),
     )

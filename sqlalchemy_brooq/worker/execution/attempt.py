@@ -409,7 +409,11 @@ class AttemptTracker:
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
         """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
-        outcome = retry.permanent_failure(error) or retry.failure(counted_attempts(claim), options, error)
+        outcome = (
+            retry.permanent_failure(error)
+            or retry.postpone_after_switchover(claim, options, error)
+            or retry.failure(counted_attempts(claim), options, error)
+        )
         if min_delay and outcome.delay is not None:
             outcome = replace(outcome, delay=max(outcome.delay, min_delay))
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))

@@ -33,6 +33,7 @@ from sqlalchemy_brooq.db.errors import (
 )
 from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import has_mark
+from sqlalchemy_brooq.db.switchover import watch_for_switchover
 from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
 from sqlalchemy_brooq.producer.orm.session import expect_discard
@@ -107,6 +108,7 @@ class GuardedSession:
         self._loop = running_loop()
         self._session_transaction = self.session.get_transaction()
         self._transaction = self.connection.get_transaction()
+        watch_for_switchover(self.connection.dialect)  # the session may have another engine than the queue
         _by_connection[self.connection] = self
 
     @contextlib.contextmanager

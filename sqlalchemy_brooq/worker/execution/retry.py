@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq import errors
-from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
 from sqlalchemy_brooq.config import ResolvedOptions, RetryOn
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
@@ -115,6 +115,18 @@ def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: Bas
         return None
     delay = min(options.backoff_max, MAX_DEPLOYMENT_DELAY)
     return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
+
+
+def postpone_after_switchover(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+    """Return a failure that uses no attempt, if a read-only server has rejected a write before *error* was raised.
+
+    The next attempt gets a new connection. Signals, interruptions and permanent failures keep their usual effect.
+    """
+    if not (claim_state(claim).met_read_only_server and isinstance(error, Exception)):
+        return None
+    if find_exception(error, errors.Signal) or permanent_failure(error):
+        return None
+    return preserved(counted_attempts(claim), options, error)
 
 
 def preserved(failures: int, options: ResolvedOptions, error: BaseException) -> Outcome:

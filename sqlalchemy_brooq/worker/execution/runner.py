@@ -234,6 +234,8 @@ class Runner:
             return retry.preserved(counted_attempts(claim), options, error)  # the handler was never called
         if self._expects_deployments and (outcome := retry.postpone_for_newer_worker(claim, options, error)):
             return outcome
+        if outcome := retry.postpone_after_switchover(claim, options, error):
+            return outcome
         retryable = attempt.transaction_failed
         outcome = retry.decide(counted_attempts(claim), options, error, claim.cause, retryable=retryable)
         if outcome is not None and outcome.state in TERMINAL and has_stored_failure(error):

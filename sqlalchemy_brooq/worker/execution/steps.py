@@ -340,7 +340,8 @@ class AttemptSteps:
         if cause := self._claim.cause:  # a library may have turned the interruption into an exception of its own
             self._record_ending(_Ending(_Reason.INTERRUPTION, cause))
             raise cause from error
-        if (text := retry.final_error(call.attempts, self._handler.options, error)) is None:
+        text = retry.final_error(call.attempts, self._handler.options, error)
+        if text is None or retry.postpone_after_switchover(self._claim, self._handler.options, error):
             self._end_attempt(
                 _Ending(_Reason.CANCEL if find_exception(error, CancelJob) else _Reason.RETRY, error, name)
             )

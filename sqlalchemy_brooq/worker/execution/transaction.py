@@ -36,6 +36,7 @@ from sqlalchemy_brooq.worker import store
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Stage
 from sqlalchemy_brooq.worker.execution.batches import AttemptBatch
 from sqlalchemy_brooq.worker.execution.guard import GuardedSession
+from sqlalchemy_brooq.worker.execution.settings import explain_changed_settings
 
 T = TypeVar("T")
 
@@ -158,7 +159,10 @@ class AttemptTransaction:
         # The fence did not match. Usually the lease is lost, and the failure below will not be written either. But if
         # the handler changed its own row, that change has now been rolled back, and the job still needs an outcome.
         attempt.fenced_out = True
-        message = "the handler modified its own job row and was rolled back; raise brooq.CancelJob to cancel the job"
+        message = (
+            "the handler modified its own job row, or switched to a search_path with another job table, and was rolled"
+            " back; raise brooq.CancelJob to cancel the job, or restore the search_path before returning"
+        )
         self._tracker.fail(attempt, mark_misuse(TransactionMisused(message)))
 
     def _begin(self) -> None:
@@ -199,10 +203,13 @@ class AttemptTransaction:
         self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
         jobs = _chained_jobs(self._claim)
-        if any(map(conflict_key, jobs)):
-            self._enqueue_keyed(jobs)
-        elif jobs:
-            api.enqueue_many(session, jobs)
+        if jobs:
+            session.flush()  # separately, because its errors are the handler's own
+            with explain_changed_settings(self._claim):
+                if any(map(conflict_key, jobs)):
+                    self._enqueue_keyed(jobs)
+                else:
+                    api.enqueue_many(session, jobs)
         while (savepoint := session.get_nested_transaction()) is not None:
             savepoint.commit()  # left open by the handler
         session.flush()
@@ -215,7 +222,6 @@ class AttemptTransaction:
         PostgreSQL detects it and aborts one of the transactions.
         """
         session, connection = self._guarded.session, self._guarded.connection
-        session.flush()
         while True:
             try:
                 # session.begin_nested() would call the session's after_commit listeners.
@@ -237,15 +243,16 @@ class AttemptTransaction:
     def _try_commit(self, outcome: Outcome) -> bool:
         """Write *outcome* and commit, unless the lease is lost. Return False if a locked row needs another try."""
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
-        # The statement for a plain success also checks the transaction's mark, which saves a round trip.
-        if outcome is SUCCESS and store.mark_done(connection, claim, if_marked=self._guarded.is_marked):
-            written, wakes_resolver = True, False
-        else:
-            self._guarded.check_not_ended()
-            written, wakes_resolver = self._write(outcome)
-        if written:
-            if self._batch is not None:
+        with explain_changed_settings(claim):
+            # The statement for a plain success also checks the transaction's mark, which saves a round trip.
+            if outcome is SUCCESS and store.mark_done(connection, claim, if_marked=self._guarded.is_marked):
+                written, wakes_resolver = True, False
+            else:
+                self._guarded.check_not_ended()
+                written, wakes_resolver = self._write(outcome)
+            if written and self._batch is not None:
                 self._batch.save()
+        if written:
             attempt.mark_unconfirmed(outcome)
             self._guarded.commit()
             self._committed = True

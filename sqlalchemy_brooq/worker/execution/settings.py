@@ -1,0 +1,47 @@
+"""The error for a handler whose transaction settings keep the worker from using the queue's tables."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Final
+
+from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.db.errors import (
+    INSUFFICIENT_PRIVILEGE,
+    READ_ONLY_TRANSACTION,
+    UNDEFINED_TABLE,
+    is_from_function,
+    sqlstate,
+)
+from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse, related_exceptions
+
+_ADVICE: Final = {
+    INSUFFICIENT_PRIVILEGE: (
+        "if the task changes its role, add session.flush() and session.execute(text('SET LOCAL ROLE NONE')) at its end,"
+        " or SET LOCAL SESSION AUTHORIZATION DEFAULT if it changes that; otherwise grant the missing privilege"
+    ),
+    UNDEFINED_TABLE: (
+        "if the task changes its search_path, add session.flush() and"
+        " session.execute(text('SET LOCAL search_path TO DEFAULT')) at its end, or use brooq.set_schema()"
+    ),
+    READ_ONLY_TRANSACTION: "the task must not make it read-only; use a separate session for that",
+}
+
+
+@contextlib.contextmanager
+def explain_changed_settings(claim: Claim) -> Iterator[None]:
+    """Raise `TransactionMisused` if the worker's statements in the block fail because of a setting such as the role.
+
+    Every attempt would fail in the same way. Resetting the settings instead would cost each job a round trip, and
+    deferred triggers would no longer run with the handler's role.
+    """
+    try:
+        yield
+    except Exception as error:
+        if not claim_state(claim).met_read_only_server:
+            for cause in related_exceptions(error):
+                if (advice := _ADVICE.get(sqlstate(cause) or "")) and not is_from_function(cause):
+                    message = f"the worker cannot use the queue's tables in the task's transaction: {advice}"
+                    raise mark_misuse(TransactionMisused(message)) from error
+        raise
