@@ -127,10 +127,10 @@ def run_checks(
         yield Finding("database", Level.PROBLEM, f"cannot connect: {format_error(error)}", (advice,))
         return
     yield from _run(engine, "database", _check_writable)
+    for database in transactional:
+        yield from _run(engine, "database", check_isolation, database)
     yield from _run(engine, "version", _check_version)
     yield from _run(engine, "clock", _check_clock)
-    for database in transactional:
-        yield from _run(engine, "isolation", check_isolation, database)
     (revision,) = _run(engine, "schema", _check_revision)
     yield revision
     if revision.level is Level.OK:

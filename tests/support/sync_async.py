@@ -71,6 +71,7 @@ class QueueHarness:
             self.queue_engine = make_async_engine(url.set(drivername="postgresql+psycopg_async"), **options)
         else:
             self.queue_engine = make_engine(url, **options)
+        accepted: Engine | AsyncEngine
         if options.get("isolation_level") in ("REPEATABLE READ", "SERIALIZABLE"):
             accepted = self.queue_engine.execution_options(isolation_level="READ COMMITTED")
         else:

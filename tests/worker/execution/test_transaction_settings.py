@@ -51,7 +51,7 @@ def test_strict_isolation_must_be_accepted(engine: Engine, make_queue: MakeQueue
 
     assert ACCEPT in str(raised.value)
     findings = run_checks(application, transactional=[queue_state(each).database for each in (refused, accepted)])
-    assert [finding.level for finding in findings if finding.check == "isolation"] == [Level.PROBLEM]
+    assert [finding.level for finding in findings if ACCEPT in "".join(finding.advice)] == [Level.PROBLEM]
 
 
 def test_changed_setting_is_restored_or_fails_at_once(engine: Engine, make_queue: MakeQueue) -> None:
