@@ -33,7 +33,7 @@ from sqlalchemy_brooq.util.log import SafeLogger
 
 log: Final = SafeLogger(redact_tracebacks(logging.getLogger(__name__)))
 
-THROTTLE_INTERVAL: Final = 0.020
+THROTTLE_INTERVAL: Final = 0.005
 """Minimum seconds between two notifications for a topic. A notified worker keeps checking for longer than this."""
 _MAX_PAYLOAD_BYTES: Final = 7_999
 _MAX_THROTTLED_TOPICS: Final = 1_000

@@ -41,7 +41,7 @@ from sqlalchemy_brooq.util.compat import greenlet_spawn, json_deserializer, json
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics, override_options
 from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin, limited_request
+from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
@@ -449,19 +449,14 @@ class _SingleJobPlanner(ClaimPlanner):
         self._handlers = handlers
         self._overrides: Overrides = {}
         self._order = RoundRobin()
-        self._turns = self._create_turns()
-        self._remaining_turns = 0
+        self._with_lock = self._find_topics_with_lock()
         self._has_searched = False
+        self.is_looking = False
+        """Whether no job was claimed since `request_job`, and not all backlogs were tried."""
 
     def request_job(self) -> None:
         """Look for one job. The dispatcher has to run for as long as `is_looking`."""
-        self._remaining_turns = len(self._turns)
-        self._has_searched = False
-
-    @property
-    def is_looking(self) -> bool:
-        """Whether no job was claimed since `request_job`, and not all topics were tried."""
-        return self._remaining_turns > 0
+        self.is_looking, self._has_searched = True, False
 
     def search(self, store: JobStore, _capacity: Capacity, _now: float) -> Collection[str]:
         """Search once for each requested job."""
@@ -471,37 +466,33 @@ class _SingleJobPlanner(ClaimPlanner):
         result = store.search(list(self._handlers))
         if result.overrides != self._overrides:
             self._overrides = result.overrides
-            self._turns = self._create_turns()
-            self._remaining_turns = len(self._turns)
-        locked = {topic.name for topic in self._turns if topic is not None}
-        backlogs = {backlog: cursor for backlog, cursor in result.backlogs.items() if backlog.topic not in locked}
-        self._order.update(backlogs, complete=True)
+            self._with_lock = self._find_topics_with_lock()
+        self._order.update(result.backlogs, complete=True)
         return ()
 
     def take(self, _capacity: Capacity, _now: float) -> ClaimRequest | None:
-        """Return the request for the topic whose turn it is."""
+        """Return the request for the backlog whose turn it is."""
+        backlogs = self._order.backlogs()
+        self.is_looking &= bool(backlogs)
         if not self.is_looking:
             return None
-        if (topic := self._turns[0]) is not None:
-            return limited_request(topic, 1)
-        return self._order.request(1)
+        if (topic := self._with_lock.get(backlogs[0].topic)) is None:
+            return self._order.request(1, backlogs[:1])
+        topic.min_priority = backlogs[0].priority
+        return self._order.request(1, backlogs[:1])._replace(limited=topic)
 
     def done(self, request: ClaimRequest, claims: Sequence[Claim] | None) -> None:
-        """End the turn, unless the request has left out topics that may have a job."""
-        if request.limited is None:
-            self._order.record(request, claims or ())
-            if not claims and self._order.backlogs():
-                return
-        self._turns.rotate(-1)
-        self._remaining_turns = 0 if claims else self._remaining_turns - 1
+        """End the backlog's turn. If none of its jobs could start, skip it until the next search."""
+        self._order.record(request._replace(limited=None), claims or ())
+        self.is_looking = not claims
 
-    def _create_turns(self) -> deque[LimitedTopic | None]:
-        """Return the topics that are claimed separately, and ``None`` for all others."""
+    def _find_topics_with_lock(self) -> dict[str, LimitedTopic]:
+        """Return the topics whose limits span workers, which are claimed separately."""
         topics = [
             _InlineTopic(name, override_options(handler.options, self._overrides.get(name)))
             for name, handler in self._handlers.items()
         ]
-        return deque([None, *(topic for topic in reversed(topics) if topic.needs_lock)])
+        return {topic.name: topic for topic in topics if topic.needs_lock}
 
 
 def _is_blocking(rival: Any, options: ResolvedOptions) -> bool:

@@ -118,6 +118,12 @@ class TopicLimits(Protocol):
     """Whether any of the limits spans workers. Otherwise an ordinary claim is enough."""
     counts_leases: bool
     is_keyed: bool
+    min_priority: int
+    """The lowest priority that the claim may take."""
+
+    @property
+    def awaits_lock(self) -> bool:
+        """Whether the latest claim found the topic locked by another worker, and is about to be repeated."""
 
     def prepare(self, execute: Callable[..., Rows]) -> None:
         """Run the statements that precede the topic's lock."""

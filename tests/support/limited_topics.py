@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import threading
+import itertools
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Final
@@ -37,13 +37,13 @@ def run_plain_jobs(engine: Engine, count: int = 3) -> None:
         eventually(lambda: execute(engine, "DELETE FROM job WHERE topic = 'plain' AND state = 'done' RETURNING id"))
 
 
-def after_statement(engine: Engine, marker: str, action: Callable[[], object]) -> None:
-    """Call *action* in the worker's thread, after the first statement that contains *marker*."""
-    first = threading.Lock()
+def after_statement(engine: Engine, marker: str, action: Callable[[], object], *, skip: int = 0) -> None:
+    """Call *action* in the worker's thread, after the first statement that contains *marker*, not counting *skip*."""
+    seen = itertools.count()
 
     @event.listens_for(engine, "after_cursor_execute", named=True)
     def listener(statement: str, **_: Any) -> None:
-        if marker in statement and first.acquire(blocking=False):
+        if marker in statement and next(seen) == skip:
             action()
 
 

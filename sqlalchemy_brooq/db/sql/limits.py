@@ -68,6 +68,7 @@ _MAX_SAMPLE: Final = literal_column("500", Integer())
 
 _TOPIC: Final = bindparam("topic_name", type_=Text())
 _WANT: Final = bindparam("want", type_=Integer())
+_LEVEL: Final = priority_levels()
 _ZERO, _ONE = literal_column("0", Integer()), literal_column("1", Integer())
 _KEY: Final = hash_key(JOB.c.concurrency_key)
 """Keys are visited in hash order, so that ever-growing keys such as ``order-123`` cannot starve the first ones."""
@@ -120,10 +121,9 @@ def topic_statuses() -> AnySelect:
     totals = totals.where(bindparam("count_leases", type_=Boolean)).group_by(job.c.topic)
     activity = totals.cte("activity").prefix_with("MATERIALIZED")
 
-    level = priority_levels()
-    ready = select(id_hash).where(is_ready(level.c.priority), JOB.c.topic == limited.c.topic)
+    ready = select(id_hash).where(is_ready(_LEVEL.c.priority), JOB.c.topic == limited.c.topic)
     newest = first_rows(ready.order_by(JOB.c.available_at.desc(), JOB.c.id.desc()), _MAX_NEWEST).lateral("newest")
-    arrivals = select(func.sum(newest.c.id_hash).label("id_hash")).join_from(level, newest, true()).lateral("arrivals")
+    arrivals = select(func.sum(newest.c.id_hash).label("id_hash")).join_from(_LEVEL, newest, true()).lateral("arrivals")
 
     status = (
         func.coalesce(activity.c.running, _ZERO).label("running"),
@@ -159,9 +159,10 @@ def spend_tokens() -> Executable:
 
 
 def next_jobs() -> AnySelect:
-    """Select and lock the IDs of as many jobs as may start, regardless of their keys."""
+    """Select and lock the IDs of as many jobs from ``min_priority`` up as may start, regardless of their keys."""
     jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, _NOT_SKIPPED)
-    return _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _topic_slots())
+    jobs = _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _topic_slots())
+    return jobs.where(_LEVEL.c.priority >= bindparam("min_priority", PRIORITIES[0], type_=Integer))
 
 
 @cache
@@ -274,10 +275,9 @@ def read_claimed() -> AnySelect:
 
 def _by_priority(jobs: AnySelect, limit: ColumnElement[int]) -> AnySelect:
     """Select the first *limit* ready *jobs* of a topic."""
-    level = priority_levels()
-    ready = jobs.where(is_ready(level.c.priority)).correlate_except(JOB)
+    ready = jobs.where(is_ready(_LEVEL.c.priority)).correlate_except(JOB)
     oldest = ready.order_by(JOB.c.available_at, JOB.c.id).limit(limit).lateral("oldest")
-    return select(oldest).join_from(level, oldest, true()).limit(limit)
+    return select(oldest).join_from(_LEVEL, oldest, true()).limit(limit)
 
 
 def _first_in_line(jobs: AnySelect, is_due: ColumnElement[bool]) -> AnySelect:

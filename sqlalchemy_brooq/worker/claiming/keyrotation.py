@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 from uuid import UUID
 
@@ -18,8 +18,13 @@ from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
 from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
 
-CONTINUE_DELAY: Final = 0.05
-"""Seconds before retrying a claim that has skipped locked jobs, or has stopped after `KeyRotation.max_keys` keys."""
+MAX_VISITED_KEYS: Final = 400
+"""How many keys a walk visits in a row. It bounds the time for which the topic is locked."""
+LONG_WALK_SHARE: Final = 0.3
+"""The share of the time for the walks that give up after so many keys."""
+MAX_WALK_DELAY: Final = 0.1
+MAX_RECENT_KEYS: Final = 100
+"""How many of the keys that were served last are revisited between such walks."""
 MAX_UNKEYED_JOBS: Final = 250
 """How many jobs without a key are looked up in advance."""
 UNKEYED_SEARCH_SHARE: Final = 0.03
@@ -36,6 +41,10 @@ class KeyRotation:
     """Selects jobs so that the keys of each priority take turns: a selection starts after the key served last.
 
     It skips the keys that are held, or have no token of *rate_limit*. For both, ``brooq_key`` says when a key is free.
+
+    A selection is usually a *walk*, which visits the keys in the order of their hashes. Among thousands of keys whose
+    jobs cannot start, walks are slow and find little. They then get only a share of the time, and the selections in
+    between *revisit* the keys that were served last.
     """
 
     def __init__(self, topic: str, *, fifo: bool, rate_limit: str | None = None) -> None:
@@ -47,8 +56,10 @@ class KeyRotation:
         self._unkeyed: list[UUID] = []
         # A random start keeps workers that restart often from favoring the same keys.
         self.cursors = dict.fromkeys(reversed(PRIORITIES), random.randint(MIN_KEY, MAX_KEY))  # noqa: S311
-        self.max_keys = 1_000
-        """How many keys a selection visits in a row. It bounds the time for which the topic is locked."""
+        self._revisit_cursors = dict(self.cursors)
+        self._recent: list[tuple[int, int]] = []  # (priority, key), least recently served first
+        self._long_walks = TimeBudget(LONG_WALK_SHARE, MAX_WALK_DELAY)
+        self.max_keys = MAX_VISITED_KEYS
         self.max_unkeyed = MAX_UNKEYED_JOBS
         self.unkeyed_searches = TimeBudget(UNKEYED_SEARCH_SHARE, MAX_UNKEYED_SEARCH_DELAY)
         self.continue_at: float | None = None
@@ -79,32 +90,39 @@ class KeyRotation:
 
     def select(self, connection: Connection, parameters: dict[str, Any]) -> list[UUID]:
         """Return the jobs to claim, and move the cursors past their keys."""
+        if not self._unvisited:
+            self._start_at_oldest(connection, parameters)
+        is_walk = not self._recent or time.monotonic() >= self._long_walks.allowed_at
+        cursors = self.cursors if is_walk else self._revisit_cursors
+        origins = dict(cursors)
         has_changed, self._has_changed = self._has_changed, False
-        origins = dict(self.cursors)
-        parameters = parameters | self.search_parameters(parameters["want"])
         started_at = time.monotonic()
-        rows = connection.execute(self._keyed_groups, parameters).all()
-        groups, summary = [row for row in rows if row.key is not None], rows[0]
-        if has_changed or is_due(self._next_free_at, summary.now):
+        groups, summary = self._find_groups(connection, parameters, is_walk=is_walk)
+        has_changed |= is_due(self._next_free_at, summary.now)
+        if has_changed:
             self._unvisited = dict.fromkeys(self.cursors, KEY_COUNT)
         self._selected_at, self._clock_offset = summary.now, started_at - summary.now
         self._next_free_at = None
         if summary.next_free_at is not None:
             self._continue_when_free(summary.next_free_at)
-        if self._unkeyed:
-            groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
-        jobs, stops = self._rank(groups)
+        if not is_walk:
+            self.continue_at = earliest(self.continue_at, self._long_walks.allowed_at)
+        jobs, stops = self._rank(groups, cursors)
         if not (groups and (slots := groups[0].topic_slots)):
             return []
         selected, postponed = jobs[:slots], jobs[slots:]
         self._selected = dict(selected)
-        self.cursors.update((group.priority, group.key) for _, group in selected)
-        # Where the search gave up and all that it found was selected, continue after the last key that it visited.
+        served = dict.fromkeys((group.priority, group.key) for _, group in selected)
+        cursors.update((group.priority, group.key) for _, group in selected)
+        self._recent = [*(each for each in self._recent if each not in served), *served][-MAX_RECENT_KEYS:]
+        # Where the walk gave up and all that it found was selected, continue after the last key that it visited.
         for priority in stops.keys() - {group.priority for _, group in postponed}:
-            self.cursors[priority] = stops[priority]
+            now = time.monotonic()
+            self._long_walks.spend(now - started_at, now)
+            cursors[priority] = stops[priority]
             self._unvisited[priority] -= _distance(origins[priority], stops[priority])
-            if self._unvisited[priority] > 0:
-                self.continue_at = earliest(self.continue_at, time.monotonic() + CONTINUE_DELAY)
+            if self._unvisited[priority] > 0:  # after a change, a recent key may be free
+                self.continue_at = earliest(self.continue_at, now if has_changed else self._long_walks.allowed_at)
         return list(self._selected)
 
     def spend_tokens(self, connection: Connection, claimed: Rows) -> None:
@@ -121,19 +139,42 @@ class KeyRotation:
         if exhausted := [each for each in free_at if each > self._selected_at]:
             self._continue_when_free(min(exhausted))
 
-    def search_parameters(self, want: int) -> dict[str, Any]:
+    def search_parameters(
+        self, want: int, min_priority: int = PRIORITIES[0], *, is_walk: bool = True
+    ) -> dict[str, Any]:
         """Return the parameters for searching each priority from its cursor to the end, and then from the start."""
         ranges: list[tuple[int, int, int]] = []
-        for priority, cursor in self.cursors.items():
-            ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
-        arrays = dict(zip(("range_priority", "range_after", "range_until"), zip(*ranges, strict=True), strict=True))
+        if is_walk:
+            for priority, cursor in self.cursors.items():
+                ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
+        else:
+            recent = sorted(self._recent, key=lambda each: _position(*each, self._revisit_cursors))
+            ranges = [(priority, key - 1, key) for priority, key in recent]
+        ranges = [each for each in ranges if each[0] >= min_priority]
+        names = "range_priority", "range_after", "range_until"
         return {
-            **arrays,
+            **{name: [each[index] for each in ranges] for index, name in enumerate(names)},
             "max_keys": self.max_keys,
-            "max_groups": want + len(ranges),  # each range may add one group without a job
+            "max_groups": want + 2 * len(PRIORITIES),  # each range of a walk may add one group without a job
             "key_burst": min(int(self.bucket.burst), want) if self.bucket else None,
             "key_interval": self.bucket.interval if self.bucket else None,
         }
+
+    def _start_at_oldest(self, connection: Connection, parameters: dict[str, Any]) -> None:
+        """Put each cursor before the key with the oldest job that can start, among the first few hundred keys."""
+        groups, _ = self._find_groups(connection, parameters | {"want": MAX_VISITED_KEYS, "key_limit": 1}, is_walk=True)
+        for group in sorted((group for group in groups if group.ids), key=lambda group: group.ids[0], reverse=True):
+            self.cursors[group.priority] = group.key - 1
+
+    def _find_groups(self, connection: Connection, parameters: dict[str, Any], *, is_walk: bool) -> tuple[Rows, Any]:
+        """Return the groups of jobs that may start, and the row that has ``now`` and ``next_free_at``."""
+        min_priority = parameters["min_priority"]
+        parameters = parameters | self.search_parameters(parameters["want"], min_priority, is_walk=is_walk)
+        rows = connection.execute(self._keyed_groups, parameters).all()
+        groups = [row for row in rows if row.key is not None]
+        if self._unkeyed:
+            groups += connection.execute(self._unkeyed_groups, parameters | {"ids": self._unkeyed})
+        return [group for group in groups if group.priority >= min_priority], rows[0]
 
     def _continue_when_free(self, free_at: float) -> None:
         self._next_free_at = earliest(self._next_free_at, free_at)
@@ -148,7 +189,7 @@ class KeyRotation:
         # Allow at least one job: the statement has found a token, which rounding could lose here.
         return min(slots, max(1, self.bucket.tokens(_spent_until(group, self.bucket), self._selected_at)))
 
-    def _rank(self, groups: Rows) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
+    def _rank(self, groups: Rows, cursors: Mapping[int, int]) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
         """Return (id, group) of the jobs in the order to serve them, and by priority where the search gave up.
 
         Within a priority, every key's first job comes before any second one.
@@ -156,7 +197,7 @@ class KeyRotation:
         ranked = []
         stops: dict[int, int] = {}
         taken: Counter[int] = Counter()
-        for group in sorted(groups, key=lambda row: (-row.priority, row.key <= self.cursors[row.priority], row.key)):
+        for group in sorted(groups, key=lambda row: _position(row.priority, row.key, cursors)):
             if group.priority in stops:  # the keys that were not searched have their turn first
                 continue
             for job_id in group.ids[: max(0, self._key_slots(group) - taken[group.key])]:
@@ -165,6 +206,11 @@ class KeyRotation:
             if group.is_last:
                 stops[group.priority] = group.key
         return [(job_id, group) for _, job_id, group in sorted(ranked, key=lambda job: job[0])], stops
+
+
+def _position(priority: int, key: int, cursors: Mapping[int, int]) -> tuple[int, bool, int]:
+    """Return the sort key for the order of the rotation: by priority, and then from its cursor round to the cursor."""
+    return -priority, key <= cursors[priority], key
 
 
 def _distance(start: int, end: int) -> int:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
 from uuid import UUID
 
@@ -22,14 +22,19 @@ from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.models.overrides import apply_override, describe_limits, split_override
+from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.claiming.keyrotation import CONTINUE_DELAY, KeyRotation
+from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
 from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
 from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
-from sqlalchemy_brooq.worker.store import Overrides
+from sqlalchemy_brooq.worker.store import Backlog, Overrides
 
 MIN_LOCK_RETRY_DELAY: Final = 0.002
-"""Seconds before a topic's lock is tried again. The delay grows while the lock stays taken."""
+"""Seconds by which the delay between the tries for a topic's lock grows. The second try follows at once."""
+MAX_LOCK_RETRIES: Final = 10
+"""For how many of these tries, which take about 50 ms in all, no job of a lower priority gets the free slots."""
+LOCKED_JOB_DELAY: Final = 0.05
+"""Seconds before retrying a claim that has skipped locked jobs."""
 CHECK_INTERVAL: Final = 0.5
 """Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
 CHECK_SHARE: Final = 0.2
@@ -75,8 +80,12 @@ class LimitedTopics:
         self._checks = TimeBudget(CHECK_SHARE, MAX_CHECK_DELAY)
         self._checked_at = self._check_at = self._fallback_at = 0.0
 
-    def __contains__(self, name: str) -> bool:
+    def __contains__(self, name: object) -> bool:
         return name in self._topics
+
+    def get(self, name: str) -> LimitedTopic | None:
+        """Return the topic *name*, if it has limits."""
+        return self._topics.get(name)
 
     @property
     def check_at(self) -> float | None:
@@ -166,12 +175,28 @@ class LimitedTopics:
                 for name in self._topics.keys() & names:
                     self._topics[name].mark_changed()
 
-    def requested(self) -> list[tuple[LimitedTopic, float]]:
-        """Return the topics that are worth a claim, and when, in the order in which to serve them."""
-        now = time.monotonic()
+    def claimable(self, backlogs: Sequence[Backlog], now: float) -> list[Backlog]:
+        """Return *backlogs* without those of the limited topics that are not worth a claim now.
+
+        A topic can be worth a claim before a search has found its jobs, such as when a hold ends. It then comes last.
+        """
+        claimable = []
+        min_priority = PRIORITIES[0]
         with self._lock:
-            topics = [(topic, due_at) for topic in self._topics.values() if (due_at := topic.due_at) is not None]
-        return sorted(topics, key=lambda each: max(each[1], now))
+            for backlog in backlogs:
+                topic = self._topics.get(backlog.topic)
+                if topic is None or topic.is_worth_claim(backlog.priority, now):
+                    claimable.append(backlog)
+                if topic is not None and topic.awaits_lock:
+                    min_priority = max(min_priority, backlog.priority)
+            due = {name for name, topic in self._topics.items() if is_due(topic.due_at, now)}
+        claimable += (Backlog(PRIORITIES[0], name) for name in due.difference(each.topic for each in claimable))
+        return [backlog for backlog in claimable if backlog.priority >= min_priority]
+
+    def next_due_at(self, now: float) -> float | None:
+        """Return the next time after *now* at which a topic becomes worth a claim."""
+        with self._lock:
+            return earliest(*(at for topic in self._topics.values() if not is_due(at := topic.due_at, now)))
 
     def end_claim(self, name: str, *, again: bool) -> None:
         """Move the topic *name* behind the others, and request another claim if *again*."""
@@ -219,6 +244,8 @@ class LimitedTopic:
         self.needs_lock = bool(self.counts_leases or self._bucket)
         """Whether any of the limits spans workers."""
         self.has_limits = self.needs_lock or options.local_concurrency is not None
+        self.min_priority = PRIORITIES[0]
+        """The lowest priority that the latest claim could take. Below it, other topics had more urgent jobs."""
         self._requested_at: float | None = None
         self._refilled_at = 0.0
         self._lock_failures = 0
@@ -228,6 +255,15 @@ class LimitedTopic:
     def due_at(self) -> float | None:
         """When to claim next; ``None`` if there is no reason to."""
         return None if self._requested_at is None else max(self._requested_at, self._refilled_at)
+
+    @property
+    def awaits_lock(self) -> bool:
+        """Whether the latest claim found the topic locked by another worker, which usually takes milliseconds."""
+        return 0 < self._lock_failures <= MAX_LOCK_RETRIES
+
+    def is_worth_claim(self, priority: int, now: float) -> bool:
+        """Return whether to claim the jobs of *priority*: a claim is due, or the latest one has left them out."""
+        return is_due(self._refilled_at if priority < self.min_priority else self.due_at, now)
 
     def request_claim(self, at: float | None = 0.0) -> None:
         """Claim no later than *at*, or as soon afterwards as the rate limit allows."""
@@ -261,8 +297,8 @@ class LimitedTopic:
         started_at = time.monotonic()
         lock = connection.execute(LOCK_TOPIC, {"topic_name": self.lock_topic}).one()
         if lock.spent_until is None:
-            self._lock_failures += 1
             self.request_claim(time.monotonic() + MIN_LOCK_RETRY_DELAY * random.uniform(0, self._lock_failures))  # noqa: S311
+            self._lock_failures += 1
             return []
         self._lock_failures = 0
         if (bucket := self._bucket) is None:
@@ -283,6 +319,7 @@ class LimitedTopic:
         parameters = {
             "topic_name": self.name,
             "want": want,
+            "min_priority": self.min_priority,
             "global_limit": self.options.global_concurrency,
             "key_limit": 1 if self.options.fifo else self.options.key_concurrency,
             "skip": [*skip, *self._locked_jobs],
@@ -296,7 +333,7 @@ class LimitedTopic:
             self.keys.spend_tokens(connection, claimed)
             self.request_claim(self.keys.continue_at)
         if missed := set(ids).difference(row.id for row in claimed):
-            self.request_claim(time.monotonic() + CONTINUE_DELAY)
+            self.request_claim(time.monotonic() + LOCKED_JOB_DELAY)
         elif self._locked_jobs:  # the status does not change if the transaction that has locked them is rolled back
             self.request_claim(time.monotonic() + CHECK_INTERVAL)
         self._locked_jobs = self._locked_jobs | missed if missed else set()

@@ -3,7 +3,7 @@
 A *search* finds the topics and priorities that have ready jobs, the *backlogs*. Claims then read only these, until they
 are empty, so a topic costs nothing while it has no ready job. What the worker does next depends on its `_State`.
 
-Topics with limits are not among the backlogs. `LimitedTopics` says when one of them is worth a claim of its own.
+A topic with limits is claimed on its own. Its backlogs take part while `LimitedTopics` says that it is worth a claim.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics
+from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.claiming.prefetch import LocalJob, Prefetch
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin, limited_request
 from sqlalchemy_brooq.worker.claiming.search import FOLLOW_UP_DELAY, Search, SearchSchedule
@@ -44,13 +45,15 @@ class Capacity(NamedTuple):
         """Return how many jobs can be claimed, if *prefetch* jobs may wait for a slot."""
         return max(0, min(self.slots + prefetch - len(self.running) - len(self.waiting), self.quota))
 
-    def room_for_limited(self, topic: LimitedTopic) -> int:
+    def room_for(self, topic: str, limited: LimitedTopics) -> int:
         """Return how many jobs of *topic* its ``local_concurrency`` allows, whether or not slots are free."""
-        if topic.name in self.unavailable:
+        if topic in self.unavailable:
             return 0
-        if (limit := topic.options.local_concurrency) is None:
+        if (limits := limited.get(topic)) is None or limits.options.local_concurrency is None:
             return self.slots
-        return limit - sum(job.claim.topic == topic.name for job in (*self.running, *self.waiting))
+        return limits.options.local_concurrency - sum(
+            job.claim.topic == topic for job in (*self.running, *self.waiting)
+        )
 
 
 class _State(Enum):
@@ -65,11 +68,14 @@ class _State(Enum):
 
 
 class _Plan(NamedTuple):
-    """The worker's state, and its next claim for the topics without limits."""
+    """The worker's state, and its next claim."""
 
     state: _State
     want: int = 0
+    candidates: Sequence[Backlog] = ()
+    """The backlogs that could be served, in order. If the first has limits, the claim is for its topic alone."""
     backlogs: Sequence[Backlog] = ()
+    """Those of them that a claim for the topics without limits serves."""
     equal_shares: bool = False
 
 
@@ -97,9 +103,9 @@ class ClaimPlanner:
         self._condition = threading.Condition()
         self._is_stopped = not topics
         self.claim_in_progress = False
-        self._last_claim_was_limited = False
-        self._slots_to_fill = 0  # the free slots that the latest claim for the backlogs was meant for
-        self._has_unfilled_slots = False
+        self._slots_to_fill = 0  # the free slots that the latest claim was meant for
+        self._unfilled_slots = 0  # those of them that it got no job for
+        self._next_in_line: set[Backlog] = set()  # the backlogs to which these slots are offered
 
     # The dispatcher's iteration
 
@@ -127,13 +133,12 @@ class ClaimPlanner:
             if self._is_stopped:
                 return None
             plan = self._plan(capacity, now)
-            topic, limited_at = self._next_limited(plan, capacity)
-            if topic is not None and is_due(limited_at, now):
-                # The topic needs a free slot. Claim nothing else while it waits, or it might never get one.
+            if plan.candidates and plan.candidates[0].topic in self._limited:
                 self._prefetch.end_streak()
-                request = self._request_limited(topic, capacity)
-            elif plan.state is _State.READY:
-                request = self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
+            if plan.state is _State.READY:
+                request = self._request(plan)
+                served = {branch.backlog for branch in request.branches} if request.limited else ()
+                self._next_in_line = set(plan.candidates).difference(served)
                 self._slots_to_fill = min(capacity.room(), plan.want)
             elif plan.state is _State.NOTIFIED:
                 (notified,) = self._searches.consume_notifications()
@@ -153,17 +158,17 @@ class ClaimPlanner:
         with self._condition:
             self.claim_in_progress = False
             self._condition.notify_all()
-            self._last_claim_was_limited = request.limited is not None
             if request.limited is not None:
                 self._limited.end_claim(request.limited.name, again=claims is None or len(claims) >= request.want)
-            elif request.without_search:
+            if request.without_search:
                 if claims is None or claims:
                     self._searches.search_soon(time.monotonic())
                 else:
                     self._searches.count_miss(time.monotonic())
             elif claims is not None:
                 self._round_robin.record(request, claims)
-                self._has_unfilled_slots = len(claims) < self._slots_to_fill
+                keeps_turn = request.limited is not None and request.limited.awaits_lock
+                self._unfilled_slots = 0 if keeps_turn else max(0, self._slots_to_fill - len(claims))
             if claims:
                 self._searches.reset_misses()
 
@@ -173,12 +178,10 @@ class ClaimPlanner:
             if self._is_stopped:
                 return self.poll_interval
             plan = self._plan(capacity, now)
-            _, limited_at = self._next_limited(plan, capacity)
-            if is_due(limited_at, now) and not capacity.room():
-                plan = _Plan(_State.FULL)  # the limited topic waits for a slot, and nothing is prefetched meanwhile
             if plan.state in (_State.READY, _State.NOTIFIED):
                 return 0.0
-            due_at = earliest(self._search_at(plan), self._limited.check_at, limited_at if capacity.room() else None)
+            limited_at = self._limited.next_due_at(now) if capacity.room() else None
+            due_at = earliest(self._search_at(plan), self._limited.check_at, limited_at)
         return self.poll_interval if due_at is None else max(0.0, min(due_at - now, self.poll_interval))
 
     # Events
@@ -202,9 +205,12 @@ class ClaimPlanner:
         """Let the next claim find jobs that are being returned, so that they keep their place in the order."""
         with self._condition:
             for claim in claims:
-                if claim.topic not in self._limited:
-                    cursor = to_cursor(claim.available_at, claim.id)
-                    self._round_robin.update({Backlog(claim.priority, claim.topic): cursor}, complete=False)
+                cursor = to_cursor(claim.available_at, claim.id)
+                self._round_robin.update({Backlog(claim.priority, claim.topic): cursor}, complete=False)
+
+    def note_jobs_ending(self, topics: Iterable[str]) -> None:
+        """Note that outcomes of *topics* are about to be written, so that a limited topic can keep their slots."""
+        self._limited.note_jobs_ended(topics)
 
     def stop(self) -> None:
         """Stop claiming and wait briefly for a claim in progress."""
@@ -215,14 +221,29 @@ class ClaimPlanner:
     # The rules
 
     def _plan(self, capacity: Capacity, now: float) -> _Plan:
-        available = self._round_robin.backlogs(capacity.unavailable)
-        if not available:
+        claimable = self._limited.claimable(self._round_robin.backlogs(capacity.unavailable), now)
+        candidates = [each for each in claimable if capacity.room_for(each.topic, self._limited) > 0]
+        if not candidates:
             return _Plan(_State.NOTIFIED if self._can_claim_before_search(capacity) else _State.IDLE)
-        backlogs, prefetch = self._prefetch.plan(available, capacity.running, now)
+        # A limited topic with very short jobs is always worth another claim. The others get the slots that it has left.
+        if self._is_refill(candidates) and not self._next_in_line.issuperset(candidates):
+            candidates = [each for each in candidates if each in self._next_in_line]
+            capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
+        limited = next((each for each in candidates if each.topic in self._limited), None)
+        if limited == candidates[0]:  # nothing is prefetched while it waits for a slot, or it might never get one
+            want = min(capacity.room(), capacity.room_for(limited.topic, self._limited), MAX_LIMITED_BATCH_SIZE)
+            return _Plan(_State.READY if want else _State.FULL, want, candidates)
+        min_priority = PRIORITIES[0] if limited is None else limited.priority
+        ordinary = [each for each in candidates if each.priority >= min_priority and each.topic not in self._limited]
+        backlogs, prefetch = self._prefetch.plan(ordinary, capacity.running, now)
         want = min(capacity.room(prefetch), MAX_BATCH_SIZE)
         if not want:
             return _Plan(_State.FULL)
-        return _Plan(_State.READY, want, backlogs, equal_shares=prefetch > 0 and self._prefetch.equal_shares)
+        return _Plan(_State.READY, want, candidates, backlogs, prefetch > 0 and self._prefetch.equal_shares)
+
+    def _is_refill(self, candidates: Collection[Backlog]) -> bool:
+        """Return whether the latest claim has left slots free, and one of *candidates* has yet to be offered them."""
+        return self._unfilled_slots > 0 and not self._next_in_line.isdisjoint(candidates)
 
     def _can_claim_before_search(self, capacity: Capacity) -> bool:
         topic = self._searches.single_topic
@@ -239,25 +260,19 @@ class ClaimPlanner:
             return earliest(searches.due_while_idle, searches.due_for_overrides if self._limited.has_work() else None)
         # Slots that a claim has left free go to the other backlogs first. If each search found another urgent job, or
         # the same locked one, the lower priorities would never be reached.
-        if plan.state is _State.READY and not self._has_unfilled_slots:
+        if plan.state is _State.READY and not self._is_refill(plan.candidates):
             return searches.due_before_claim
         return searches.due_for_overrides
 
-    def _next_limited(self, plan: _Plan, capacity: Capacity) -> tuple[LimitedTopic | None, float | None]:
-        """Return the limited topic to claim next, and when. Its claims alternate with those for the backlogs."""
-        if plan.state is not _State.IDLE and self._last_claim_was_limited:
-            return None, None
-        for topic, due_at in self._limited.requested():
-            if capacity.room_for_limited(topic) > 0:
-                return topic, due_at
-        return None, None
-
-    def _request_limited(self, topic: LimitedTopic, capacity: Capacity) -> ClaimRequest | None:
-        want = min(capacity.room(), capacity.room_for_limited(topic), MAX_LIMITED_BATCH_SIZE)
-        if not want:
-            return None
+    def _request(self, plan: _Plan) -> ClaimRequest:
+        topic = self._limited.get(plan.candidates[0].topic)
+        if topic is None:
+            return self._round_robin.request(plan.want, plan.backlogs, equal_shares=plan.equal_shares)
+        topic.min_priority = next(
+            (each.priority for each in plan.candidates if each.topic != topic.name), PRIORITIES[0]
+        )
         topic.clear_request()
-        return limited_request(topic, want)
+        return limited_request(topic, plan.want)
 
     def _run_search(self, store: JobStore, search: Search) -> Collection[str]:
         try:
@@ -275,22 +290,18 @@ class ClaimPlanner:
         """Apply the changed overrides to the round robin. Return the changed topics that now have limits."""
         changed = self._limited.apply_overrides(result.overrides)
         for topic in changed:
-            if topic in self._limited:
-                self._round_robin.remove(topic)
-            else:
-                self._round_robin.add(topic)  # a partial search does not find its old jobs
+            self._round_robin.add(topic)  # a partial search does not find its old jobs
         return [topic for topic in changed if topic in self._limited]
 
     def _record_search(self, search: Search, result: SearchResult, now: float) -> None:
         self._searches.finish(search, result, now)
-        self._has_unfilled_slots = False
-        if not self._round_robin.backlogs():
+        self._unfilled_slots = 0
+        if not self._round_robin.backlogs(self._limited):
             self._prefetch.end_streak()  # the new jobs may be slow ones that another worker has returned
         is_full_search = search.since is None
         limited = {backlog.topic for backlog in result.backlogs if backlog.topic in self._limited}
-        backlogs = {backlog: cursor for backlog, cursor in result.backlogs.items() if backlog.topic not in limited}
         self._limited.update(limited, complete=is_full_search)
-        self._round_robin.update(backlogs, complete=is_full_search)
+        self._round_robin.update(result.backlogs, complete=is_full_search)
         # Count no miss for a limited or paused topic, because no other worker has taken its job.
         if search.notified and limited.union(result.paused).isdisjoint(search.notified):
             self._searches.count_miss(now)

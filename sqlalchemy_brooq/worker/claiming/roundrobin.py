@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -18,7 +18,7 @@ SPARE_TOPICS: Final = 8
 
 
 class RoundRobin:
-    """The backlogs that a worker knows of. Within a priority, they take turns. Not thread-safe.
+    """The backlogs that a worker knows of. Within a priority, they take turns, oldest first. Not thread-safe.
 
     Each backlog is first offered an equal share of a request. The rest goes to those with more jobs, and then to the
     next lower priority. So a busy topic cannot starve the others, and no slot stays empty.
@@ -36,18 +36,14 @@ class RoundRobin:
         """Treat *topic* as having a backlog at every priority, until a claim shows otherwise."""
         self._cursors |= {Backlog(priority, topic): START for priority in PRIORITIES}
 
-    def remove(self, topic: str) -> None:
-        """Forget the backlogs of *topic*."""
-        self._cursors = {backlog: cursor for backlog, cursor in self._cursors.items() if backlog.topic != topic}
-
     def update(self, found: Mapping[Backlog, Cursor], *, complete: bool) -> None:
         """Add the backlogs that a search has *found*. If it was *complete*, forget all others."""
         if complete:
             self._cursors = {backlog: found[backlog] for backlog in self._cursors if backlog in found}
-        for backlog in sorted(found):
+        for backlog in sorted(found, key=found.__getitem__):
             self._cursors[backlog] = min(found[backlog], self._cursors.get(backlog, found[backlog]))
 
-    def backlogs(self, excluded: Collection[str] = ()) -> list[Backlog]:
+    def backlogs(self, excluded: Container[str] = ()) -> list[Backlog]:
         """Return the backlogs in the order in which to serve them, without those of the *excluded* topics."""
         included = [backlog for backlog in self._cursors if backlog.topic not in excluded]
         return sorted(included, key=attrgetter("priority"), reverse=True)
@@ -71,20 +67,24 @@ class RoundRobin:
         return ClaimRequest(want, branches)
 
     def record(self, request: ClaimRequest, claims: Sequence[Claim]) -> None:
-        """Forget the backlogs that *request* has emptied, and move the others that it served to the end."""
+        """Forget the backlogs that *request* has emptied, and move the others that it served to the end.
+
+        The backlogs of a limited topic stay, because its limits may have kept the claim from taking their jobs.
+        """
         last_claims = {(claim.priority, claim.topic): claim for claim in claims}
-        emptied = _find_emptied(request, claims)
+        emptied = () if request.limited else _find_emptied(request, claims)
         for backlog in dict.fromkeys(branch.backlog for branch in request.branches):
             if backlog in emptied:
                 del self._cursors[backlog]
             elif claim := last_claims.get(backlog):
-                cursor = self._cursors.pop(backlog)
+                cursor = self._cursors.pop(backlog, START)
                 self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
 
 
 def limited_request(topic: TopicLimits, want: int) -> ClaimRequest:
-    """Return a request for *want* jobs of a *topic* with limits, at any priority."""
-    return RoundRobin([topic.name]).request(want)._replace(limited=topic)
+    """Return a request for *want* jobs of a *topic* with limits, at its ``min_priority`` or above."""
+    backlogs = [Backlog(priority, topic.name) for priority in reversed(PRIORITIES) if priority >= topic.min_priority]
+    return ClaimRequest(want, [Branch(backlog, want, 0, START) for backlog in backlogs], topic)
 
 
 def _find_emptied(request: ClaimRequest, claims: Iterable[Claim]) -> set[Backlog]:

@@ -90,9 +90,11 @@ class Dispatcher(Service):
                 self._executor.return_waiting(stopped_topics)
             self._planner.check_limited(self._store)
             now = time.monotonic()
+        capacity = self._executor.capacity()  # first, so that the batch has the outcome that has freed each slot
         batch = self._tracker.outcomes.take(now)
+        self._planner.note_jobs_ending(attempt.claim.topic for attempt in batch)
         self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
-        request = self._planner.take(self._executor.capacity(), now)
+        request = self._planner.take(capacity, now)
         if batch or request:
             self._dispatch(batch, request)
         self._tracker.reporter.flush()

@@ -92,7 +92,7 @@ def _cpu_seconds(function: Callable[[], object], count: int, backend_pid: int) -
 
 @scenario
 def enqueue_cpu(trial: FeatureTrial) -> Iterator[Figure]:
-    """A producer notifies at most once per topic in 20 ms, so with many topics, each job has a notification."""
+    """A producer notifies at most once per topic in 5 ms, so with many topics, each job has a notification."""
     count, turns = trial.scaled(40), replace(trial, repeat=trial.repeat * CPU_TURNS)
     with trial.database() as database, database.connect() as bare:
         engine = create_engine(database.url)

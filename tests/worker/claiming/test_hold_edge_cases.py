@@ -77,7 +77,8 @@ def test_uncommitted_resume_delays_no_hold(engine: Engine, start: Start) -> None
 def test_hold_that_commits_during_a_claim_is_obeyed(engine: Engine, start: Start, hold: str) -> None:
     add_jobs(engine, job("a"))
     place = (lambda: hold_keys(engine, "'a'")) if hold == "key" else (lambda: execute(engine, HOLD_TOPIC))
-    after_statement(engine, "key_group", place)
+    # The first statement only looks for the oldest key. The second one selects the job.
+    after_statement(engine, "key_group", place, skip=1)
     with capture_statements(engine) as statements:
         queue = start(KEYED)
         eventually(lambda: any("picked" in statement and "(topic_name)s" in statement for statement in statements))
