@@ -25,7 +25,7 @@ from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.replays import replay_many
+from sqlalchemy_brooq.producer.replays import find_latest_copy, replay_many
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, JobState
 
 Action: TypeAlias = Literal["cancel", "replay", "retry"]
@@ -129,7 +129,7 @@ def cancel_jobs(
     attribution: Attribution = ANONYMOUS,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
-    """Cancel the given jobs.
+    """Cancel the given jobs. For a job that has been replayed, cancel and count its latest copy instead.
 
     Args:
         transactions: Opens a READ COMMITTED transaction.
@@ -143,6 +143,7 @@ def cancel_jobs(
         sqlalchemy.exc.DBAPIError: The database rejected a job. All others have been processed.
     """
     statement = jobs_sql.cancel_batch(states)
+    copies: list[UUID] = []
 
     def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         rows = connection.execute(statement, {"job_id": batch, **asdict(attribution)}).all()
@@ -150,7 +151,9 @@ def cancel_jobs(
         return {row.id: row.starts_hook for row in rows}
 
     def skip(job: Any) -> bool:
-        if job.state in TERMINAL:
+        if job.replay_id is not None:
+            copies.append(job.replay_id)
+        elif job.state in TERMINAL:
             counts.already += 1
         elif job.state not in states:
             counts.ineligible += 1
@@ -158,7 +161,15 @@ def cancel_jobs(
             return False
         return True
 
-    _BulkAction(transactions, write, jobs_sql.job_statuses(), skip, counts).run(ids, progress)
+    while ids:
+        _BulkAction(transactions, write, jobs_sql.job_statuses(), skip, counts).run(ids, progress)
+        for job_id in counts.missing.copy():  # retention deletes a job before its copies
+            with transactions() as connection:
+                if copy := find_latest_copy(connection, job_id):
+                    counts.missing.remove(job_id)
+                    copies.append(copy.id)
+        ids = IdList(sorted(set(copies)))
+        copies.clear()
 
 
 def replay_jobs(

@@ -539,7 +539,7 @@ def cancel_command(
     workers and producers are not blocked.
 
     Exits with code 1 if an ID was not found or a job stayed locked by another transaction. A job that has already
-    finished is not an error.
+    finished is not an error. If it has been replayed, its latest copy is canceled.
     """
     query = _bulk_query(ids, filters)
     states = query.states or CANCELABLE

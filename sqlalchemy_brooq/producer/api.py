@@ -169,7 +169,7 @@ def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
     """Cancel a waiting or running job in the transaction of *session*.
 
     The handler of a running job is interrupted once the transaction has committed. Its return value is not stored.
-    Unlike `send`, this does not follow a replay: to cancel the copy, pass the id that `replay` has returned.
+    If the job has been replayed, its latest copy is canceled.
 
     Args:
         session: As for `enqueue`.
@@ -179,7 +179,7 @@ def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
             ``brooq-worker show``, the dashboard and the HTTP API.
 
     Returns:
-        Whether this call canceled the job; False if it was already done, dead or canceled.
+        Whether this call canceled the job or its copy; False if that was already done, dead or canceled.
 
     Raises:
         JobNotFound: There is no such job.
@@ -190,19 +190,23 @@ def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
     job_id, attribution = parse_job_id(job_id), validate_attribution(by, reason)
     extensions.announce_write(target)
     connection, shard = orm.locate(target, job_id)
-    # Another transaction may change the job between the two statements.
+    # Another transaction may change the job between these statements.
     for _ in range(insert.MAX_TRIES):
         canceled = connection.execute(cancel_job(), {"job_id": job_id, **asdict(attribution)}).one_or_none()
         row = canceled or connection.execute(find_job(), {"job_id": job_id}).one_or_none()
-        if row is None:
+        state = JobState.CANCELED if canceled else row and row.state
+        if row and state in TERMINAL and isinstance(target, Session):
+            orm.synchronize(target, job_id, shard, state=state, updated_at=row.updated_at)
+        if canceled:
+            if canceled.locked_by:
+                _record(target, connection, JobChanges(holders={canceled.locked_by}))
+            return True
+        latest = find_latest_copy(connection, job_id)
+        if latest is None:
             raise JobNotFound(job_id)
-        state = JobState.CANCELED if canceled else row.state
-        if state in TERMINAL:
-            if isinstance(target, Session):
-                orm.synchronize(target, job_id, shard, state=state, updated_at=row.updated_at)
-            if canceled and row.locked_by:
-                _record(target, connection, JobChanges(holders={row.locked_by}))
-            return canceled is not None
+        if latest.has_ended:
+            return False
+        job_id = latest.id
     raise BrooqError(
         f"could not cancel job {job_id} after {insert.MAX_TRIES} tries; check triggers and row-level security"
     )
@@ -221,7 +225,7 @@ def replay(
     The copy of a dead or canceled job continues it: it keeps the results and failures of steps, the sleeps, the
     messages and the cursor of `Claim.next_batch`. A wait that was still open starts again. If a `StepFailed` or the
     timeout of a wait ended the task, the copy repeats the failed steps and waits that no later step has followed.
-    The copy of a done job starts over.
+    The copy of a done job starts over. If the job was canceled before its ``available_at``, the copy waits until then.
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
     headers, ``unique_key``, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not ``debounce_key`` or

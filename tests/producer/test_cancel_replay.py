@@ -11,8 +11,11 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, JobNotFound
+from sqlalchemy_brooq.admin.bulk import BulkResult
 from tests.support.entry_points import commit, create_job_in_state
+from tests.support.operations import cancel
 from tests.support.producer_app import LoggedJob
+from tests.support.queues import add_jobs
 from tests.support.waiting import job_row
 
 
@@ -139,3 +142,44 @@ def test_replay_rejects_unfinished_job(engine: Engine, session: Session, state: 
     with pytest.raises(InvalidJob, match=f"job {job_id} is {state}: only a job that is done, dead or canceled"):
         brooq.replay(session, job_id)
     session.execute(text("SELECT 1"))
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("in_bulk", [False, True])
+def test_cancel_follows_replays(engine: Engine, in_bulk: bool, is_deleted: bool) -> None:
+    (original,) = (latest,) = add_jobs(engine, Job("t"))
+    with engine.begin() as connection:
+        for _ in range(2):
+            brooq.cancel(connection, latest)
+            latest = brooq.replay(connection, latest).id
+        if is_deleted:
+            connection.execute(text("DELETE FROM job WHERE id = :id"), {"id": original})
+
+    if in_bulk:
+        assert [cancel(engine, [original]) for _ in range(2)] == [BulkResult(changed=1), BulkResult(already=1)]
+    else:
+        with Session(engine) as session, session.begin():
+            assert [brooq.cancel(session, original) for _ in range(2)] == [True, False]
+    assert job_row(engine, latest)["state"] == "canceled"
+
+
+@pytest.mark.parametrize(
+    ("change", "restart", "is_kept"),
+    [
+        ("state = 'canceled'", False, True),
+        ("state = 'canceled'", True, True),
+        ("state = 'canceled', claimed_at = now()", False, True),
+        ("state = 'canceled', claimed_at = now()", True, False),
+        ("""state = 'canceled', claimed_at = now(), receiving = '["approval"]'""", False, False),
+        ("state = 'canceled', waits_for = id, available_at = '9999-01-01'", False, False),
+        ("state = 'dead'", False, False),
+    ],
+)
+def test_replay_keeps_a_time_in_the_future(engine: Engine, change: str, restart: bool, is_kept: bool) -> None:
+    (original,) = add_jobs(engine, Job("t", delay="7d"))
+    with engine.begin() as connection:
+        connection.execute(text(f"UPDATE job SET {change}"))
+        copy_id = brooq.replay(connection, original, restart=restart).id
+
+    copy = job_row(engine, copy_id)
+    assert copy["available_at"] == (job_row(engine, original)["available_at"] if is_kept else copy["created_at"])

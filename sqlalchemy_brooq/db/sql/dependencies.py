@@ -371,15 +371,15 @@ def merge_edges() -> Executable:
     return edges.on_conflict_do_update(index_elements=list(DEPENDENCY.primary_key), set_=merged)
 
 
-def blocking_values() -> dict[str, ColumnElement[Any]]:
-    """Return the column values that block the copy of a job if the original has parents.
+def blocking_values(available_at: ColumnElement[Any]) -> dict[str, ColumnElement[Any]]:
+    """Return the column values that block the copy of a job if the original has parents, or else use *available_at*.
 
     The copy of a hook is not blocked, because it would then follow a replay of the failed job.
     """
     has_parents = and_(_first(parents_of()).is_not(None), func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_(None))
     return {
         "waits_for": case((has_parents, cast(UNRESOLVED, Uuid))),
-        "available_at": case((has_parents, cast(BLOCKED_UNTIL, TIMESTAMP)), else_=func.now()),
+        "available_at": case((has_parents, cast(BLOCKED_UNTIL, TIMESTAMP)), else_=available_at),
     }
 
 

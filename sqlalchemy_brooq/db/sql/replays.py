@@ -55,6 +55,7 @@ from sqlalchemy_brooq.states import (
     REPLAY_KEY_PREFIX,
     TERMINAL,
     UNSUCCESSFUL,
+    JobState,
 )
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
@@ -65,6 +66,7 @@ _REPLAY_KEY: Final = func.concat(REPLAY_KEY_PREFIX, JOB.c.id)
 IS_REPLAY: Final = and_(REPLAY.c.topic == JOB.c.topic, REPLAY.c.idempotency_key == _REPLAY_KEY)
 """Joins a job to its `REPLAY`."""
 
+_IS_NOT_RESTARTED: Final = JOB.c.id != all_(bindparam("restart_id", type_=UUID_ARRAY))
 _MAX_ID: Final = UUID(int=2**128 - 1)
 _DROPPED_COLUMNS: Final = ("idempotency_key", "debounce_key")
 _COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in _DROPPED_COLUMNS))
@@ -92,7 +94,9 @@ def replay_batch() -> Executable:
     # With fifo, the copy must follow the jobs that this transaction has already enqueued.
     is_plain = and_(JOB.c.concurrency_key.is_(None), ~has_children())
     created_at = case((is_plain, func.now()), else_=func.statement_timestamp())
-    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values()
+    values |= {name: created_at.label(name) for name in ("created_at", "updated_at")} | blocking_values(
+        _start_of_copy()
+    )
     is_replayable = in_states(TERMINAL).is_(true()), ~IS_CLEARED, failure().is_(None)  # IS TRUE: not via job_terminal
     rows = select(*values.values()).where(JOB.c.id == COPIES.c.job_id, *is_replayable).order_by(COPIES.c.id)
     replays = insert(JOB).from_select(list(values), materialized(rows), include_defaults=False).on_conflict_do_nothing()
@@ -128,8 +132,18 @@ def find_copy_of_deleted() -> AnySelect:
     return select(JOB.c.id).where(in_array(JOB.c.topic, topics), in_range, is_copy)
 
 
+def _start_of_copy() -> ColumnElement[Any]:
+    """Return when a copy is ready: at once, unless the original was canceled while it waited for a time in the future.
+
+    A wait for parents or for a message is not such a time, and neither is the delay of a run that the copy starts over.
+    """
+    was_delayed = in_states({JobState.CANCELED}), JOB.c.waits_for.is_(None), JOB.c.receiving.is_(None)
+    keeps_time = and_(*was_delayed, JOB.c.claimed_at.is_(None) | _IS_NOT_RESTARTED)
+    return func.greatest(case((keeps_time, JOB.c.available_at)), func.now())
+
+
 def _predecessors_of_copy() -> ColumnElement[Any]:
-    continues = and_(in_states(UNSUCCESSFUL).is_(true()), JOB.c.id != all_(bindparam("restart_id", type_=UUID_ARRAY)))
+    continues = and_(in_states(UNSUCCESSFUL).is_(true()), _IS_NOT_RESTARTED)
     earlier = case((is_json(predecessors(), "array"), predecessors()), else_=func.jsonb_build_array())
     return case((continues, earlier.concat(func.jsonb_build_array(JOB.c.id))))
 
