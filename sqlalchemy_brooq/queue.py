@@ -51,7 +51,6 @@ from sqlalchemy_brooq.tasks import (
     TransactionalTask,
     TransactionalTaskDecorator,
     parameters_of,
-    tick_keywords,
 )
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthApp
@@ -238,7 +237,7 @@ class Queue:
                 task: Task[P, R] = task_class(function, topic, options)
             with self._state.registering(f"the handler for {task.topic!r}") as registry:
                 handler = parameters_of(task).make_handler()
-                registry.add(task.topic, handler, task.options, self.config, is_task=True, **tick_keywords(task))
+                registry.add(task.topic, handler, task.options, self.config, task=task)
                 registry.tasks[task.topic] = task
             return task
 
@@ -303,7 +302,7 @@ class Queue:
         with _logging_invalid(function):
             topic, options = validate_topic(topic), replace(options or HandlerOptions(), **keywords)
         with self._state.registering(f"the handler for {topic!r}") as registry:
-            registry.add(topic, function, options, self.config, is_task=False)
+            registry.add(topic, function, options, self.config)
 
     def schedule(self, schedule: Schedule) -> None:
         """Declare *schedule* in code: this queue's workers write its row and fire it, for as long as they declare it.
@@ -314,7 +313,7 @@ class Queue:
             RegistrationError: The queue already has a schedule with this name, or was started.
         """
         with self._state.registering(f"schedule {schedule.name!r}") as registry:
-            registry.add_schedule(schedule, {})
+            registry.add_schedule(schedule)
 
     @overload
     def middleware(self, function: Function, /, *, topics: TopicLike = "*", outermost: bool = False) -> Function: ...
@@ -408,7 +407,7 @@ class Queue:
         return _enqueue(self._state.engine_for_sync_call("enqueue"), job)
 
     def cancel(self, job_id: UUID | str) -> bool:
-        """Cancel the job *job_id* in its own transaction.
+        """Cancel the job *job_id*, or its latest replay, in its own transaction.
 
         Returns:
             Whether this call canceled it; False if it was already done, dead or canceled.

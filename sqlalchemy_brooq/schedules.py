@@ -24,7 +24,7 @@ from sqlalchemy_brooq import models
 from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS, Missed, Overlap, find_ignored_timing
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Base, MergedIfChanged
-from sqlalchemy_brooq.models.topics import TopicLike
+from sqlalchemy_brooq.models.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.payload import EMPTY, encode_payload
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
 from sqlalchemy_brooq.util import short_repr
@@ -51,12 +51,13 @@ class Schedule(Base):
 
     Args:
         name: The primary key: 1 to 255 printable characters.
-        topic: The topic of the jobs, or a task, which stands for its topic.
+        topic: The topic of the jobs, or a task. The job defaults of a task or of ``task.using()`` are copied when the
+            schedule is created, with the keys for *payload*. The arguments below override them.
         payload: The payload of the jobs; ``{}`` by default. For a task, its arguments by name.
         cron: A cron expression with five fields, or six with the seconds first.
         every: Instead of *cron*, an interval of at least one second, aligned to the Unix epoch.
         timezone: The IANA time zone of *cron*.
-        priority: The priority of the jobs, from -2 to 2.
+        priority: The priority of the jobs, from -2 to 2. By default that of the task, or 0.
         missed: After downtime, ``"latest"`` fires the newest missed tick, and ``"all"`` fires each.
         catch_up: Missed ticks older than this duration are dropped.
         overlap: ``"allow"``, or ``"skip"`` to drop a tick while the previous job is unfinished.
@@ -66,8 +67,9 @@ class Schedule(Base):
 
     Raises:
         InvalidJob: An argument or an assigned value is invalid, or would have no effect: a *timezone* with *every*, or
-            ``missed="all"`` with ``overlap="skip"``. At flush: an edit leaves such a pair, or both or neither of *cron*
-            and *every*, or changes more than *paused* of a schedule that is declared in code.
+            ``missed="all"`` with ``overlap="skip"``. The task has a default that would drop ticks, such as an
+            ``idempotency_key``. At flush: an edit leaves such a pair, or both or neither of *cron* and *every*, or
+            changes more than *paused* of a schedule that is declared in code.
     """
 
     __tablename__ = "brooq_schedule"
@@ -105,7 +107,7 @@ class Schedule(Base):
         cron: str | None = None,
         every: timedelta | str | None = None,
         timezone: str = "UTC",
-        priority: int = 0,
+        priority: int | None = None,
         missed: Missed = "latest",
         catch_up: DurationLike = "1d",
         overlap: Overlap = "allow",
@@ -114,8 +116,14 @@ class Schedule(Base):
         on_failure: TopicLike | None = None,
     ) -> None:
         require_one_timing(cron, every)
-        arguments = locals()
+        options = topic._tick_keywords(validate_column("payload", payload)) if isinstance(topic, HasTopic) else {}  # noqa: SLF001
+        arguments = dict(locals())
+        for column, fallback in (("priority", 0), ("on_failure", None), ("headers", None)):
+            default = options.pop(column, fallback)
+            if arguments[column] is None:
+                arguments[column] = default
         super().__init__(**{column: arguments[column] for column in ARGUMENTS})
+        self._job_options = options
         _reject_ignored_timing(self)
 
     def __repr__(self) -> str:
@@ -154,6 +162,8 @@ for _column in (
 ):
     SCHEDULE.append_column(_column)
 sa.Index("brooq_schedule_due", SCHEDULE.c.due_at)
+# The other keyword arguments of Job. They are mapped after all, so that session.add() and merge() write them.
+sa.inspect(Schedule).add_property("_job_options", SCHEDULE.c.job_options)
 
 MARK_PLANNED: Final = {f"planned_{name}": SCHEDULE.c[name] for name in TIMING}
 """The values of an UPDATE that has taken a row's current timing into account."""
@@ -167,9 +177,9 @@ def restart(name: str) -> sa.Update:
     return sa.update(SCHEDULE).filter_by(name=name).values(fired_until=fired_until, next_at=_PRESENT, **MARK_PLANNED)
 
 
-def to_declaration(schedule: Schedule, job_options: Mapping[str, str]) -> Declaration:
-    """Return a snapshot of *schedule*. *job_options* are further keyword arguments of `Job` for its ticks."""
-    values = {column: getattr(schedule, column) for column in ARGUMENTS} | {"job_options": job_options}
+def to_declaration(schedule: Schedule) -> Declaration:
+    """Return a snapshot of *schedule*."""
+    values = {column: getattr(schedule, column) for column in ARGUMENTS} | {"job_options": schedule._job_options or {}}  # noqa: SLF001
     fingerprint = hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:16]
     documents = {column: json.dumps(values[column]) for column in values if isinstance(SCHEDULE.c[column].type, JSONB)}
     return {**values, **documents, "fingerprint": fingerprint}

@@ -157,6 +157,23 @@ class JobFactory(HasTopic, Generic[P]):
             inherited.pop("max_delay", None)
         return JobFactory(self.topic, self._parameters, inherited | given)
 
+    def _tick_keywords(self, payload: Any) -> dict[str, Any]:
+        keywords = {name: value for name, value in self._keywords.items() if value}
+        for name, value in keywords.items():
+            if name in (*CONFLICT_COLUMNS, "depends_on", "after") or isinstance(value, datetime):
+                raise InvalidJob(
+                    f"this {name} would drop ticks; remove it, or give a Schedule task.using({name}=None) as its topic"
+                )
+            if isinstance(value, DefaultKey):
+                try:
+                    keywords[name] = value.render(self._parameters.load(payload))
+                except PayloadMismatch as error:
+                    raise InvalidJob(f"the payload does not fit the task {self.topic!r}: {error}") from None
+                _validate({name: keywords[name]})
+            elif isinstance(value, timedelta):
+                keywords[name] = format_duration(value)
+        return {name: value for name, value in keywords.items() if value}
+
 
 class Task(JobFactory[P], Generic[P, R]):
     """A function that was decorated with `Queue.task`. Calling it runs the function directly, without a job."""
@@ -178,6 +195,8 @@ class Task(JobFactory[P], Generic[P, R]):
         super().__init__(topic, parameters, defaults | keys)
         if problem := _find_hook_mismatch(self, defaults.get("on_failure")):
             raise RegistrationError(problem)
+        if (self.options.cron or self.options.every) and (required := ", ".join(sorted(parameters.required))):
+            raise RegistrationError(f"periodic task {topic!r} gets no arguments: give {required} a default")
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the function."""
@@ -202,27 +221,6 @@ class TransactionalTask(Task[P, R], Generic[S, P, R]):
 def parameters_of(task: JobFactory[...]) -> Parameters:
     """Return the parameters of *task*, which are not part of the public API."""
     return task._parameters  # noqa: SLF001
-
-
-def tick_keywords(task: Task[..., Any]) -> dict[str, Any]:
-    """Return the job defaults of a periodic task as JSON values, or raise `RegistrationError`. Empty for others."""
-    if not (task.options.cron or task.options.every):
-        return {}
-    keywords = {name: value for name, value in task._keywords.items() if value}  # noqa: SLF001
-    if required := ", ".join(sorted(parameters_of(task).required)):
-        raise RegistrationError(f"periodic task {task.topic!r} gets no arguments: give {required} a default")
-    for name, value in keywords.items():
-        if name in CONFLICT_COLUMNS or isinstance(value, datetime):
-            raise RegistrationError(f"periodic task {task.topic!r}: this {name} would drop ticks; remove it")
-        if isinstance(value, DefaultKey):
-            try:
-                keywords[name] = value.render({})
-                _validate({name: keywords[name]})
-            except InvalidJob as error:
-                raise RegistrationError(f"periodic task {task.topic!r}: {error}") from None
-        elif isinstance(value, timedelta):
-            keywords[name] = format_duration(value)
-    return {name: value for name, value in keywords.items() if value}
 
 
 def _find_hook_mismatch(task: JobFactory[...], hook: object) -> str | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 
 class HasTopic:
@@ -10,6 +10,10 @@ class HasTopic:
 
     topic: str
     """The topic of the jobs."""
+
+    def _tick_keywords(self, payload: Any) -> dict[str, Any]:
+        """Return the keyword arguments of `Job` for the ticks of a schedule with *payload*, or raise `InvalidJob`."""
+        raise NotImplementedError
 
 
 TopicLike: TypeAlias = str | HasTopic

@@ -16,7 +16,8 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
-from sqlalchemy_brooq.errors import ConfigError, RegistrationError
+from sqlalchemy_brooq.errors import ConfigError, InvalidJob, RegistrationError
+from sqlalchemy_brooq.models.topics import HasTopic
 from sqlalchemy_brooq.payload import ReturnType, is_payload_type
 from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
 from sqlalchemy_brooq.util import suggest
@@ -81,18 +82,15 @@ class Registry:
         options: HandlerOptions,
         config: Config,
         *,
-        is_task: bool,
-        **tick_keywords: Any,
+        task: HasTopic | None = None,
     ) -> None:
-        """Register *function* as the handler of *topic*. The handler of a task wraps the task's function.
-
-        If it is periodic, *tick_keywords* are the keyword arguments of `Job` for its ticks, as JSON values.
+        """Register *function* as the handler of *topic*. The handler of a *task* wraps the task's function.
 
         Raises:
             ConfigError: An option conflicts with *config*, or has no effect on *function*.
             RegistrationError: The topic already has a handler, or *function* is not a valid handler.
         """
-        resolved = options.resolve(config)
+        resolved, is_task = options.resolve(config), task is not None
         if topic in self.handlers:
             existing, new = qualified_name(self.handlers[topic].function), qualified_name(function)
             raise RegistrationError(f"topic {topic!r} already has a handler: {existing}; give {new} another topic")
@@ -112,9 +110,10 @@ class Registry:
         _check_engine(handler, self._has_async_engine)
         if options.cron or options.every:
             timing = {name: getattr(options, name) for name in SCHEDULE_OPTIONS}
-            priority, on_failure = tick_keywords.pop("priority", 0), tick_keywords.pop("on_failure", None)
-            schedule = Schedule(topic, topic, priority=priority, on_failure=on_failure, **timing)
-            self.add_schedule(schedule, tick_keywords)
+            try:
+                self.add_schedule(Schedule(topic, task or topic, **timing))
+            except InvalidJob as error:
+                raise RegistrationError(f"periodic task {topic!r}: {error}") from None
         self.handlers = MappingProxyType({**self.handlers, topic: handler})
         self._options = {**self._options, topic: options}
         if resolved.transactional:
@@ -126,11 +125,11 @@ class Registry:
         """Make *topic* spend the tokens of the topic *other*, which has the same ``rate_limit``."""
         self.handlers = MappingProxyType({**self.handlers, topic: replace(self.handlers[topic], lock_topic=other)})
 
-    def add_schedule(self, schedule: Schedule, job_options: Mapping[str, str]) -> None:
+    def add_schedule(self, schedule: Schedule) -> None:
         """Declare *schedule*, or raise `RegistrationError` if its name is taken."""
         if schedule.name in self.schedules:
             raise RegistrationError(f"schedule {schedule.name!r} is already declared: give one of them another name")
-        self.schedules[schedule.name] = to_declaration(schedule, job_options)
+        self.schedules[schedule.name] = to_declaration(schedule)
 
     def add_middleware(self, function: Middleware, topics: str, *, outermost: bool) -> None:
         """Wrap the present and future handlers that match *topics*, or raise `RegistrationError`."""

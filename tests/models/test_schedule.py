@@ -192,3 +192,33 @@ def test_ignored_timing_of_schedule_is_rejected(engine: Engine, session: Session
     schedule.timezone = "America/New_York"
     with pytest.raises(brooq.InvalidJob, match="America/New_York"):
         session.flush()
+
+
+@pytest.mark.parametrize("how", ["add", "merge", "declare"])
+def test_schedule_uses_the_defaults_of_its_task(engine: Engine, session: Session, how: str) -> None:
+    queue = brooq.Queue(engine)
+
+    @queue.task(priority=2, delay="1h", expires="2h", concurrency_key="u{user}", key_concurrency=1, on_failure="hook")
+    def digest(user: int) -> None: ...
+
+    schedule = Schedule("s", digest.using(headers={"a": "b"}), {"user": 7}, every="1d")
+    if how == "merge":
+        add_schedules(engine, Schedule("s", "digest", every="1d"))
+        session.merge(schedule)
+    elif how == "add":
+        session.add(schedule)
+    else:
+        queue.schedule(schedule)
+        testing.drain(session, queue)
+    testing.advance(session, "1d")
+
+    job = session.scalars(select(brooq.Job)).one()
+    assert (job.priority, job.concurrency_key, job.on_failure, job.headers) == (2, "u7", "hook", {"a": "b"})
+    assert job.expires_at is not None
+    assert job.available_at > job.created_at
+    overridden = Schedule("s", digest, {"user": 7}, every="1d", priority=0, on_failure="other")
+    assert (overridden.priority, overridden.on_failure) == (0, "other")
+    with pytest.raises(brooq.InvalidJob, match="user: missing argument"):
+        Schedule("s", digest, every="1d")
+    with pytest.raises(brooq.InvalidJob, match=r"would drop ticks.*using\(unique_key=None\)"):
+        Schedule("s", digest.using(unique_key="k"), {"user": 7}, every="1d")
