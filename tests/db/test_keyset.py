@@ -408,3 +408,18 @@ def test_cost_does_not_depend_on_position(session: Session, queue: brooq.Queue, 
         assert len(seen) == 20_000
         assert max(costs) <= 2 * costs[0], costs
         assert session.scalar(text("SHOW enable_mergejoin")) == "on"
+
+
+@pytest.mark.usefixtures("people")
+def test_key_that_can_be_null_is_refused_before_the_first_batch(session: Session, queue: brooq.Queue) -> None:
+    outer = select(Pet).select_from(Person).outerjoin(Person.pets)
+    full = select(Pet).join(Pet.owner, full=True)
+    cases: list[tuple[Any, str]] = [
+        (outer, "pet.id is NULL"),
+        (full, "has a FULL JOIN"),
+        (select(aliased(Pet, full.subquery())), "pet.id is NULL"),
+        (select(aliased(Pet, outer.union(select(Pet)).subquery())), "pet.id is NULL"),
+    ]
+    for statement, message in cases:
+        assert message in iterate(session, queue, statement, repr, size=1)
+    assert iterate(session, queue, outer.where(Pet.id.is_not(None)), lambda pet: pet.id) == [1, 2, 3]

@@ -27,6 +27,7 @@ from sqlalchemy import (
     inspect,
     literal,
     literal_column,
+    or_,
     select,
     tuple_,
 )
@@ -47,6 +48,7 @@ _SUBQUERY: Final = re.compile(r"\s*(select|with)\b")
 _BOUNDS: Final = re.compile(r"brooq_bounds\((?P<key>[^()]*)\)")
 """Matches the placeholder for the bounds of a page, whose arguments are the columns of the key."""
 _DISTINCT_ON: Final = re.compile(r"\bdistinct\s+on\s*\((?P<columns>[^)]*)")
+_FULL_JOIN: Final = re.compile(r"\bfull\s+(outer\s+)?join\b")
 _CROSS_ROW_CLAUSES: Final = {
     "a window function": re.compile(r"\)\s*over\b"),
     "ROLLUP, CUBE or GROUPING SETS": re.compile(r"\bgroup\s+by\b.*\b(rollup|cube|grouping\s+sets)\s*\(", re.DOTALL),
@@ -91,6 +93,11 @@ class Keyset:
         nothing = self._statement.with_only_columns(*self._columns).where(literal_column("false"))
         if execute(nothing.limit(1)).first() is not None:
             raise _invalid("has a condition whose OR overrides the bounds of a batch; put it in parentheses")
+
+    def check_no_null_keys(self, execute: Callable[[AnySelect], Result[Any]]) -> None:
+        """Raise ``ValueError`` if a row has NULL in its key, as after an outer join. No page would contain that row."""
+        has_null = or_(*(column.is_(None) for column in self._columns))
+        self.read_keys(execute(self._statement.with_only_columns(*self._columns).where(has_null).limit(1)))
 
     def keys_after(self, key: Key | None, types: Sequence[str]) -> Iterator[AnySelect]:
         """Yield queries that together select the keys after *key*, or all, in order. Read them with `read_keys`.
@@ -230,6 +237,8 @@ def _require_independent_rows(query: str) -> None:
     """Raise ``ValueError`` if a row of *query* depends on rows that may be in another page."""
     if (bounds := _BOUNDS.search(query)) is None:
         raise _invalid("has text that hides the bounds of a batch; close its comments, quotes and parentheses")
+    if _FULL_JOIN.search(query):
+        raise _invalid("has a FULL JOIN, so the primary key can be NULL; use a left or an inner join")
     clauses = [name for name, pattern in _CROSS_ROW_CLAUSES.items() if pattern.search(query)]
     if distinct := _DISTINCT_ON.search(query):
         key, columns = (set(re.split(r"\s*,\s*", names)) for names in (bounds["key"], distinct["columns"]))

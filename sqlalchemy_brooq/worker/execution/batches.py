@@ -145,6 +145,8 @@ class AttemptBatch:
             self._session.flush()  # before _LOCK_TIMEOUT is set, which must not apply to the handler's writes
         with _batch_settings(execute):
             keyset.check_bounds(execute)
+            if after is None:  # only once, because it may read all rows
+                keyset.check_no_null_keys(execute)
             types = execute(keyset.types()).one()
             keys = _find_keys(execute, keyset, after, types, limit)
             # After waiting for a lock, PostgreSQL returns a changed key in the place of the old one. Keys that are
