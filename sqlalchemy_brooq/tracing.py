@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING
 
 from sqlalchemy_brooq.models import Job, on_enqueue
+from sqlalchemy_brooq.util.version import install_command
 
 if TYPE_CHECKING:  # the extra "otel" may not be installed
     from opentelemetry.trace import TracerProvider
@@ -39,7 +40,7 @@ def enable(tracer_provider: TracerProvider | None = None) -> None:
     except ModuleNotFoundError as error:
         if not (error.name or "").startswith("opentelemetry"):
             raise
-        raise ImportError("tracing requires OpenTelemetry: pip install 'sqlalchemy-brooq[otel]'") from error
+        raise ImportError(f"tracing requires the otel extra: {install_command('otel')}") from error
     active = JobTracer(tracer_provider)
     on_enqueue(_store_span)
 

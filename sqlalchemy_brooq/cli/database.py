@@ -19,7 +19,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
-from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line
+from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, adapt_commands, first_line
 from sqlalchemy_brooq.cli.options import (
     app_dir_option,
     database_engine,
@@ -214,7 +214,8 @@ def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | Non
 
 
 def _mask_finding(finding: Finding) -> Finding:
-    return replace(finding, text=mask_secrets(finding.text), advice=tuple(map(mask_secrets, finding.advice)))
+    text, *advice = (adapt_commands(mask_secrets(each)) for each in (finding.text, *finding.advice))
+    return replace(finding, text=text, advice=tuple(advice))
 
 
 def _print_finding(finding: Finding) -> None:

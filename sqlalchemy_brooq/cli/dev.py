@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -79,7 +80,11 @@ def dev_command(
     for name in _CONFLICTING_VARIABLES:
         os.environ.pop(name, None)
 
-    with requires_extra("demo"), _lock_state_directory(), _run_postgres() as server_url:
+    with requires_extra("demo"):
+        for module in ("flask", "waitress", "watchfiles"):
+            import_module(module)
+
+    with _lock_state_directory(), _run_postgres() as server_url:
         from sqlalchemy_brooq.cli.supervisor.parent import Supervisor
 
         url = server_url if target else _create_demo_database(server_url)

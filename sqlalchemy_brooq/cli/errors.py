@@ -16,6 +16,7 @@ from sqlalchemy_brooq.db.errors import server_message
 from sqlalchemy_brooq.errors import BrooqError, ConfigError
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.log import escape_line
+from sqlalchemy_brooq.util.version import install_command
 
 EXIT_FAILURE: Final = 1
 EXIT_USAGE: Final = 2
@@ -28,7 +29,7 @@ class CommandError(click.ClickException):
 
     def __init__(self, *problems: str, example: str | None = None) -> None:
         super().__init__("; ".join(problems))
-        self.problems = problems
+        self.problems = tuple(map(adapt_commands, problems))
         self.example = example
 
     def show(self, file: IO[Any] | None = None) -> None:
@@ -84,7 +85,15 @@ def requires_extra(name: str) -> Iterator[None]:
         yield
     except ImportError as error:
         reason = first_line(error.__cause__ or error)
-        raise CommandError(f"missing dependency ({reason}): pip install 'sqlalchemy-brooq[{name}]'") from None
+        raise CommandError(f"missing dependency of the {name} extra ({reason}): {install_command(name)}") from None
+
+
+def adapt_commands(advice: str) -> str:
+    """Return *advice* with the commands of a Flask project, if it is for a user of ``flask brooq``."""
+    context = click.get_current_context(silent=True)
+    if context is None or context.find_root().info_name != "flask brooq":
+        return advice
+    return advice.replace("`brooq-worker ", "`flask brooq ").replace("`alembic upgrade head`", "`flask db upgrade`")
 
 
 def first_line(error: BaseException) -> str:

@@ -178,7 +178,10 @@ def _load_application(
         apply_settings(queue, **settings)
         ensure_bound(queue)
         if not queue.topics:
-            raise UsageError(f"{name} has no handlers: import the modules that register them")
+            fix = "import the modules that register them"
+            if "sqlalchemy_brooq.contrib.celery" in sys.modules:
+                fix = "call register_tasks() on the Celery application when the worker loads it"
+            raise UsageError(f"{name} has no handlers: {fix}")
         if dev_url:
             prepare_dev_queue(queue, dev_url)
 

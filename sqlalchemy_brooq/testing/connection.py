@@ -203,8 +203,10 @@ def _check_driver(engine: Engine, connection: Connection) -> None:
     if actual.is_async and not required.is_async:
         raise TypeError(f"an async session cannot serve the sync {engine!r}: write a sync test with a Session")
     if actual.driver != required.driver and not {actual.driver, required.driver} <= _PSYCOPG_DRIVERS:
-        fix = "an async test with an AsyncSession" if required.is_async else f"a session on {required.driver}"
-        raise TypeError(f"the session uses {actual.driver}, but {engine!r} uses {required.driver}: use {fix}")
+        fix = f"use a session on {required.driver}, or call queue.bind() with the engine of this session"
+        if required.is_async and not actual.is_async:
+            fix = "use an async test with an AsyncSession"
+        raise TypeError(f"the session uses {actual.driver}, but {engine!r} uses {required.driver}: {fix}")
 
 
 def _initialize_dialect(engine: Engine, connection: Connection) -> None:

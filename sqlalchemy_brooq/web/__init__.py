@@ -18,13 +18,12 @@ from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
+from sqlalchemy_brooq.util.version import install_command
 
 try:
     from flask import Flask, abort
 except ImportError as error:
-    raise ImportError(
-        f"sqlalchemy_brooq.web requires the web extra ({error}): pip install 'sqlalchemy-brooq[web]'"
-    ) from error
+    raise ImportError(f"sqlalchemy_brooq.web requires the web extra ({error}): {install_command('web')}") from error
 
 from sqlalchemy_brooq.admin.redact import Redactor, validate_masks
 from sqlalchemy_brooq.config import Config

@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import urllib.request
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -124,3 +125,15 @@ def test_dev_rejects_another_database(tmp_path: Path, engine: Engine) -> None:
     assert result.code == 2
     assert (tmp_path / ".brooq/url").read_text() in result.err
     assert count_by_state(engine) == {"pending": 1}
+
+
+@pytest.mark.parametrize("module", ["flask", "waitress", "watchfiles"])
+def test_missing_extra_is_reported_before_postgres_starts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str
+) -> None:
+    monkeypatch.setitem(sys.modules, module, None)
+
+    result = invoke("dev", cwd=tmp_path, BROOQ_PGBIN=str(tmp_path))  # a start would fail with another error
+
+    assert result.error.startswith("missing dependency of the demo extra")
+    assert not (tmp_path / ".brooq").exists()

@@ -123,5 +123,6 @@ def test_command_without_extra(engine: Engine, tmp_path: Path, module: str) -> N
 
     assert result.code == 1
     assert result.error.startswith("missing dependency")
-    assert result.error.endswith("pip install 'sqlalchemy-brooq[web]'")
+    assert all(f" '{name}>=" in result.error for name in ("flask", "a2wsgi", "waitress"))
+    assert "sqlalchemy-brooq[" not in result.error
     assert result.error.count("pip install") == 1

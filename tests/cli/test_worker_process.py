@@ -6,6 +6,7 @@ import os
 import signal
 import socket
 import string
+import sys
 from pathlib import Path
 
 import pytest
@@ -85,15 +86,19 @@ def test_handler_thread_cannot_block_exit(tmp_path: Path, engine: Engine, second
     assert job_row(engine, job_id)["state"] == "pending"
 
 
-def test_queue_without_handlers(tmp_path: Path) -> None:
-    source = SHOP.replace("@queue.handler", "@(lambda *_, **__: lambda function: function)")
+@pytest.mark.parametrize(
+    ("module", "fix"), [("os", "import the"), ("sqlalchemy_brooq.contrib.celery", "call register_tasks()")]
+)
+def test_queue_without_handlers(tmp_path: Path, module: str, fix: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "sqlalchemy_brooq.contrib.celery", raising=False)
+    source = SHOP.replace("@queue.handler", "@(lambda *_, **__: lambda function: function)") + f"\nimport {module}"
 
     write_app(tmp_path, source)
 
     result = invoke("run", "shop:queue", cwd=tmp_path, SHOP_URL=UNREACHABLE_SHOP_URL)
 
     assert result.code == 2
-    assert result.error.startswith("shop:queue has no handlers: ")
+    assert result.error.startswith(f"shop:queue has no handlers: {fix}")
 
 
 def test_rejected_connection_hides_password(shop: Path, engine: Engine) -> None:

@@ -137,3 +137,20 @@ def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queu
 
     assert len({id(session) for session in seen}) == 3
     assert count_rows(engine, "orders") == 0
+
+
+@pytest.mark.parametrize("command", ["run --burst", "run --processes 2", "check", "jobs"])
+def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: Engine, command: str) -> None:
+    result = subprocess.run(
+        [sys.executable, "-m", "flask", "--app", "flask_app", "brooq", *command.split()],
+        cwd=EXAMPLES,
+        env=environment({"DATABASE_URL": render_url(empty_engine.url)}),
+        timeout=WAIT_TIMEOUT,
+        check=False,
+        capture_output=True,
+        text=True,
+    )
+
+    output = " ".join((result.stdout + result.stderr).split())
+    assert "`flask brooq init` and `flask db upgrade`" in output
+    assert "alembic upgrade" not in output

@@ -87,7 +87,7 @@ def test_missing_opentelemetry_error_names_extra(monkeypatch: pytest.MonkeyPatch
     monkeypatch.delitem(sys.modules, "sqlalchemy_brooq.telemetry.spans", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
 
-    with pytest.raises(ImportError, match=r"sqlalchemy-brooq\[otel\]"):
+    with pytest.raises(ImportError, match="otel extra: pip install 'opentelemetry-api"):
         brooq.tracing.enable()
 
     assert brooq.tracing.active is None

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine
+from sqlalchemy import URL, Engine, NullPool, create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -117,3 +117,14 @@ def test_failed_async_test_leaves_no_connection_to_the_next_loop(engine: Engine)
     for _ in range(2):
         with pytest.raises(KeyError):
             asyncio.run(fail())
+
+
+def test_async_session_with_another_driver_is_told_to_bind_the_queue(engine: Engine) -> None:
+    queue = brooq.Queue(create_async_engine(engine.url.set(drivername="postgresql+asyncpg")))
+
+    async def run() -> None:
+        async with AsyncSession(create_async_engine(engine.url, poolclass=NullPool)) as session:
+            await adrain(session, queue)
+
+    with pytest.raises(TypeError, match=r"use a session on asyncpg, or call queue\.bind\(\)"):
+        asyncio.run(run())
