@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -80,9 +79,6 @@ def init_command(config: Path | None) -> None:
     status = "added a revision" if added else "nothing to do: the project already has the revision"
     option = "" if str(config) in {"alembic.ini", "pyproject.toml"} else f" -c {config}"
     click.echo(f"{status}; apply it with `alembic{option} upgrade head` or `flask db upgrade`")
-    if not find_spec("alembic.runtime.plugins"):
-        fix = "upgrade it, or pass include_object=brooq.include_object to context.configure()"
-        click.echo(f"Warning: before version 1.18, alembic's autogenerate drops the job table: {fix}", err=True)
 
 
 @click.command("migrate", short_help="Create or upgrade the job table.")

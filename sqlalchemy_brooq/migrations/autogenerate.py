@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 def include_object(object_: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:
     """Exclude this library's tables from autogenerate: ``context.configure(include_object=brooq.include_object)``.
 
-    This is needed for alembic before 1.18. Later versions load a plugin that does the same. The application's tables
-    are compared as usual.
+    This is needed only if the environment turns off alembic's plugins, one of which does the same. The application's
+    tables are compared as usual.
 
     Args:
         object_: The object in question. Alembic passes this and the other arguments.

@@ -1,4 +1,4 @@
-"""The alembic plugin that keeps autogenerate from dropping or altering the job table (alembic 1.18 and later).
+"""The alembic plugin that keeps autogenerate from dropping or altering the job table.
 
 Every ``import alembic`` loads this module. It is therefore installed beside the package, and imports the package only
 when autogenerate runs. To disable it, add ``"~alembic.autogenerate.brooq"`` to ``autogenerate_plugins``.

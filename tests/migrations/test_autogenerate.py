@@ -118,7 +118,7 @@ def test_unrelated_job_table_is_compared(tmp_path: Path, empty_engine: Engine, p
     assert [change[0] for change in detect_changes(chain)] == ["remove_table"]
 
 
-def test_application_filter_still_applies(tmp_path: Path, empty_engine: Engine, alembic_plugin: None) -> None:
+def test_application_filter_still_applies(tmp_path: Path, empty_engine: Engine) -> None:
     def include_object(_object: Any, name: str | None, *_rest: Any) -> bool:
         return name != "legacy"
 
@@ -132,7 +132,7 @@ def test_application_filter_still_applies(tmp_path: Path, empty_engine: Engine, 
 
 
 def test_table_is_kept_without_private_filter_list(
-    tmp_path: Path, empty_engine: Engine, alembic_plugin: None, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, empty_engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     migrate(empty_engine)
     monkeypatch.setattr("sqlalchemy_brooq.migrations.autogenerate.OBJECT_FILTERS", "_missing")
@@ -154,7 +154,7 @@ def test_include_object_works_without_environment(empty_engine: Engine) -> None:
         assert autogenerate.compare_metadata(context, MetaData()) == []
 
 
-def test_importing_alembic_loads_only_plugin(alembic_plugin: None) -> None:
+def test_importing_alembic_loads_only_plugin() -> None:
     script = f"""
 import sys, alembic.command, alembic.config
 from alembic.runtime import plugins
@@ -200,7 +200,7 @@ def test_older_table_is_error(
     )
 
 
-def test_two_job_tables_in_targets_is_error(tmp_path: Path, empty_engine: Engine, alembic_plugin: None) -> None:
+def test_two_job_tables_in_targets_is_error(tmp_path: Path, empty_engine: Engine) -> None:
     app_metadata = customer_metadata()
     Table("job", app_metadata, Column("id", Integer, primary_key=True))
 

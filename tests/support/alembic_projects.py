@@ -9,7 +9,6 @@ import subprocess
 import sys
 import tomllib
 from contextlib import chdir, redirect_stdout
-from importlib.util import find_spec
 from io import StringIO
 from pathlib import Path
 from typing import Any, Final
@@ -31,7 +30,6 @@ NEXT: Final = f"brooq{len(REVISIONS) + 1:04}"
 """The name of a simulated future revision."""
 LIBRARY_LOCATIONS: Final = tuple(sorted(set(map(version_location, REVISIONS))))
 PROJECT_LOCATION: Final = "%(here)s/alembic/versions"
-HAS_PLUGINS: Final = find_spec("alembic.runtime.plugins") is not None
 PLUGIN: Final = "alembic.autogenerate.brooq"
 PLUGIN_DISABLED: Final = {"autogenerate_plugins": ["alembic.autogenerate.*", f"~{PLUGIN}"]}
 
@@ -101,8 +99,6 @@ class Project:
         self.write("models.py", _MODELS)
         self._substitute("alembic/env.py", r"^config = context.config\n", _ENV_SETUP)
         self.set_targets("Base.metadata")
-        if not HAS_PLUGINS:
-            self._substitute("alembic/env.py", "=target_metadata", r"\g<0>, include_object=brooq.include_object")
 
     def set_targets(self, expression: str) -> None:
         self._substitute("alembic/env.py", r"^target_metadata = .*", f"target_metadata = {expression}")
@@ -183,16 +179,9 @@ def project(tmp_path: Path, empty_database_url: URL) -> Project:
     return Project(tmp_path, empty_database_url)
 
 
-@pytest.fixture
-def alembic_plugin() -> None:
-    if not HAS_PLUGINS:
-        pytest.skip("plugins require alembic 1.18")
-
-
 @pytest.fixture(params=["plugin", "include_object"])
 def protection(request: pytest.FixtureRequest) -> dict[str, Any]:
     """Options for ``context.configure()``, for each way of protecting the job table from autogenerate."""
     if request.param == "plugin":
-        request.getfixturevalue("alembic_plugin")
         return {}
     return {"include_object": brooq.include_object, **PLUGIN_DISABLED}

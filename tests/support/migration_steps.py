@@ -15,7 +15,7 @@ from sqlalchemy import Engine, MetaData, text
 from sqlalchemy_brooq.cli.database import migrate_command
 from sqlalchemy_brooq.migrations import migrate
 from tests.support.alembic_chains import CONVENTION, EMPTY, MERGE, Chain
-from tests.support.alembic_projects import HAS_PLUGINS, NEWEST
+from tests.support.alembic_projects import NEWEST
 from tests.support.catalogs import catalog, list_objects
 from tests.support.commands import invoke
 from tests.support.psql import psql
@@ -93,7 +93,6 @@ def init(directory: Path, *arguments: str, cwd: str = ".", **variables: str) -> 
         result = invoke("init", *arguments, url=None, cwd=directory / cwd, **variables)
         assert result.code == 0, result.err
         assert expected in result.out
-        assert ("include_object" in result.err) != HAS_PLUGINS
     (added,) = set(directory.rglob("*.py")) - before
     return added
 
