@@ -143,7 +143,7 @@ class JsonFormatter(TextFormatter):
         }
         for name, value in vars(record).items():
             if name not in _STANDARD_ATTRIBUTES:
-                fields.setdefault(name, value)
+                fields.setdefault("event" if name == "brooq_event" else name, value)
         if record.exc_info and record.exc_info[1] is not None:
             fields["traceback"] = _preset_traceback(record) or self.formatException(record.exc_info)
         try:

@@ -92,7 +92,7 @@ def _process_log_event(event: Any, hint: Any) -> Any:
     record = hint.get("log_record")
     if record is None or not record.name.startswith(brooq.__name__):
         return event
-    key = tuple(getattr(record, name, None) for name in ("event", "job_id", "attempt"))
+    key = tuple(getattr(record, name, None) for name in ("brooq_event", "job_id", "attempt"))
     return None if key in _duplicate_records else _redact(event, hint)
 
 

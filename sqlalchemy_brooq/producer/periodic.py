@@ -133,7 +133,7 @@ def _plan_retry(row: Any, error: Exception) -> Plan:
     """
     message = format_error(error)
     if message != row.last_error:
-        extra = {"event": LogEvent.SCHEDULE_FAILED.value, "topic": row.topic}
+        extra = {"brooq_event": LogEvent.SCHEDULE_FAILED.value, "topic": row.topic}
         log.error("schedule %r cannot fire: %s", row.name, message, extra=extra)
     return Plan(row, (), row.since, row.as_of.astimezone(UTC) + ERROR_RETRY_DELAY, message)
 

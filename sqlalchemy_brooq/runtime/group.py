@@ -138,7 +138,7 @@ class QueueGroup:
             if worker.is_hung() and (health := queue.health()):
                 if self._has_several and not all(service.healthy for service in health.loops):
                     continue  # they are probably waiting for their database, which must not stop the other queues
-                extra = {"event": LogEvent.SLOTS_HUNG.value}
+                extra = {"brooq_event": LogEvent.SLOTS_HUNG.value}
                 log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
                 return health.slots
         return 0

@@ -151,7 +151,7 @@ class Lifespans:
                 if time.monotonic() - warned_at >= SLOW_ENTRY:
                     warned_at = time.monotonic()
                     message = "lifespan %s has not reached its yield after %.0f s; no job is claimed until it does"
-                    extra = {"event": LogEvent.LIFESPAN_SLOW.value}
+                    extra = {"brooq_event": LogEvent.LIFESPAN_SLOW.value}
                     log.warning(message, lifespan.name, warned_at - started_at, extra=extra)
         finally:
             self.entering = None
@@ -168,7 +168,9 @@ class Lifespans:
             is_loop_stopped = isinstance(lifespan, _AsyncLifespan) and not (self._run_loop or self.loop.alive)
             if now - started_at >= MIN_LEAVE_TIMEOUT and (now >= deadline or is_forced() or is_loop_stopped):
                 message = "lifespan %s has not finished after %.0f s and was abandoned"
-                log.error(message, lifespan.name, now - started_at, extra={"event": LogEvent.LIFESPAN_ABANDONED.value})
+                log.error(
+                    message, lifespan.name, now - started_at, extra={"brooq_event": LogEvent.LIFESPAN_ABANDONED.value}
+                )
                 lifespan.abandon()
                 return
 
@@ -228,7 +230,7 @@ class _Lifespan(ABC):
         self.started.set()
 
     def _log(self, message: str, error: BaseException | None) -> None:
-        extra = {"event": LogEvent.LIFESPAN_FAILED.value}
+        extra = {"brooq_event": LogEvent.LIFESPAN_FAILED.value}
         if error is not None:
             extra["traceback"] = mask_secrets(format_traceback(error, self._function))
         log.error("%s", message, exc_info=error, extra=extra)

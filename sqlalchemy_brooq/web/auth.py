@@ -265,7 +265,7 @@ class RejectionLog:
             self._logged_at.append(now)
             skipped, self._skipped = self._skipped, 0
         note = f" ({skipped:,} earlier rejections were not logged)" if skipped else ""
-        extra = {"event": "rejected", "user": _client_address(), "target": target, "count": skipped + 1}
+        extra = {"brooq_event": "rejected", "user": _client_address(), "target": target, "count": skipped + 1}
         audit_log.warning("rejected a %s from %s%s", target, _client_address(), note, extra=extra)
 
 
@@ -322,7 +322,7 @@ def _client_address() -> str:
 
 def _audit_session(grant: Grant, event: str) -> None:
     user = _describe_user(grant)
-    audit_log.warning("%s %s", user, event, extra={"event": event, "user": user})
+    audit_log.warning("%s %s", user, event, extra={"brooq_event": event, "user": user})
 
 
 def _to_role(value: object, name: str) -> Role | None:

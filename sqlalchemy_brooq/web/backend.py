@@ -374,7 +374,7 @@ class Backend:
             if count or always:
                 target = "(continued)" if logged and not isinstance(selection, JobQuery) else description
                 target += note
-                extra = {"event": event, "user": user, "target": target, "count": count}
+                extra = {"brooq_event": event, "user": user, "target": target, "count": count}
                 audit_log.warning("%s %s %d: %s", user, event, count, target, extra=extra)
                 logged += count
 

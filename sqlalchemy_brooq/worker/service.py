@@ -63,7 +63,7 @@ class BatchSize:
             return False
         if self.value < self._smallest_logged:
             self._smallest_logged = self.value
-            extra = {"event": LogEvent.BATCH_REDUCED.value, "count": self.value}
+            extra = {"brooq_event": LogEvent.BATCH_REDUCED.value, "count": self.value}
             log.warning("%s timed out; continuing in batches of %d", subject, self.value, extra=extra)
         return True
 
@@ -87,7 +87,7 @@ class RejectionLog:
         for job_id, error in rejections:
             if job_id not in self.job_ids:
                 self.job_ids.add(job_id)
-                extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
+                extra = {"brooq_event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
                 log.error("could not %s job %s: %s", self._action, job_id, format_error(error), extra=extra)
 
 
@@ -196,7 +196,7 @@ class Service(ABC):
 
     def _on_success(self) -> None:
         if self._failures:
-            extra = {"event": LogEvent.SERVICE_RECOVERED.value, "loop": self.name}
+            extra = {"brooq_event": LogEvent.SERVICE_RECOVERED.value, "loop": self.name}
             log.info("%s recovered after %d failed iterations", str(self), self._failures, extra=extra)
             self._failures = 0
             self._retry_delays = reconnect_delays()
@@ -206,7 +206,7 @@ class Service(ABC):
         self._failures += 1
         delay = next(self._retry_delays)
         message = format_error(error).partition("\n")[0]
-        extra = {"event": LogEvent.SERVICE_FAILED.value, "loop": self.name}
+        extra = {"brooq_event": LogEvent.SERVICE_FAILED.value, "loop": self.name}
         # Omit the frames of a database error, which would flood the log during an outage.
         is_database_error = hasattr(error, "orig") or hasattr(error, "diag")
         brief = {"traceback": escape_block(format_error(error))} if is_database_error else {}

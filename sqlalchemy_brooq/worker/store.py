@@ -505,7 +505,7 @@ class JobStore:
         singles = ([job_id] for job_id in ids if len(rows) < limit and job_id not in self._quarantine)
         for job_id, error in isolate_rejected_rows(singles, lambda single: rows.extend(update(single[0]))):
             self._quarantine[job_id] = now + QUARANTINE_TIME
-            extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
+            extra = {"brooq_event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
             log.error(
                 "could not %s job %s, skipping it: %s", action, job_id, format_error(error), exc_info=error, extra=extra
             )

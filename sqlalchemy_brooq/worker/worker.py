@@ -361,7 +361,7 @@ class Worker:
             service.close()
 
     def _log(self, event: LogEvent, message: str) -> None:
-        log.info("worker %s %s", self._label, message, extra={"event": event.value, "worker": self.name})
+        log.info("worker %s %s", self._label, message, extra={"brooq_event": event.value, "worker": self.name})
 
 
 @dataclass(frozen=True, slots=True)

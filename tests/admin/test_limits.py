@@ -130,7 +130,7 @@ def test_api(engine: Engine, api: ApiClient, caplog: pytest.LogCaptureFixture) -
     api.get("topics/Not%20Valid/limits", code=422)
     ApiClient(api.app, READ_TOKEN).post("topics/t/limits", {}, code=403)
     assert api.post("topics/t/limits", {})["limits"]["override"] is None
-    assert [record.getMessage() for record in caplog.records if getattr(record, "event", "") == "limited"] == [
+    assert [record.getMessage() for record in caplog.records if getattr(record, "brooq_event", "") == "limited"] == [
         "token at 127.0.0.1 limited 1: topics=t rate_limit=5/s",
         "token at 127.0.0.1 limited 1: topics=t (override removed)",
     ]

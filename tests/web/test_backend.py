@@ -35,7 +35,7 @@ def test_changes_are_audited_without_payload_values(engine: Engine, caplog: pyte
     assert second.getMessage() == (
         r"token at 127.0.0.1 canceled 3: topics=mail,'a\nb' states=pending,processing,failed payload=card"
     )
-    assert (second.user, second.event, second.count) == ("token at 127.0.0.1", "canceled", 3)  # type: ignore[attr-defined]
+    assert (second.user, second.brooq_event, second.count) == ("token at 127.0.0.1", "canceled", 3)  # type: ignore[attr-defined]
     assert vars(second)["target"] in second.getMessage()
     assert third.count == 0  # type: ignore[attr-defined]
     assert "secret" not in caplog.text

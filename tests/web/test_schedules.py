@@ -33,7 +33,7 @@ def test_api_actions_are_audited(engine: Engine, caplog: pytest.LogCaptureFixtur
 
     assert [result["changed"] for result in results] == [True, False, True, True]
     assert api.get(f"jobs/{results[-1]['job_id']}")["topic"] == "digest"
-    audited = [(vars(record)["event"], vars(record)["count"]) for record in caplog.records]
+    audited = [(vars(record)["brooq_event"], vars(record)["count"]) for record in caplog.records]
     assert audited == [("paused", 1), ("paused", 0), ("resumed", 1), ("ran", 1)]
     api.post("schedules/unknown/run", code=404)
     run_sql(engine, "UPDATE brooq_schedule SET priority = 9")

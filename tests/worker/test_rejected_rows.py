@@ -42,7 +42,7 @@ def test_rejected_claim_does_not_block_other_jobs(
     eventually(lambda: count_by_state(engine) == {"done": 31, "pending": 1})
     rejected = [vars(record) for record in caplog.records if "could not claim" in record.getMessage()]
     assert len(rejected) == 1
-    assert (rejected[0]["event"], rejected[0]["job_id"]) == ("JobRejected", str(bad))
+    assert (rejected[0]["brooq_event"], rejected[0]["job_id"]) == ("JobRejected", str(bad))
 
 
 def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:

@@ -218,7 +218,7 @@ class LimitedTopics:
 
 def _log_override(topic: str, override: Mapping[str, Any]) -> None:
     limits, problems = split_override(override)
-    extra = {"event": LogEvent.LIMITS_CHANGED.value, "topic": topic}
+    extra = {"brooq_event": LogEvent.LIMITS_CHANGED.value, "topic": topic}
     if problems:
         log.warning("ignoring an invalid value in the override of %s: %s", topic, "; ".join(problems), extra=extra)
     if limits:

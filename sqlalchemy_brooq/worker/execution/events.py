@@ -82,12 +82,15 @@ class EventReporter:
         if counts := self._requeued(requeued, "lease_expired"):
             by_topic = ", ".join(f"{topic} {count}" for topic, count in sorted(counts.items()))
             workers = sorted({job.worker or "unknown" for job in jobs})
-            extra = {"event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
+            extra = {"brooq_event": LogEvent.LEASES_EXPIRED.value, "count": counts.total(), "workers": workers}
             message = "reaper: requeued %d with an expired lease: %s; held by %s"
             log.info(message, counts.total(), by_topic, ", ".join(workers), extra=extra)
         for job in requeued:
             if job.requeues >= SUSPICIOUS_REQUEUES:
-                extra = {"event": LogEvent.JOB_REQUEUED_OFTEN.value, **job_fields(job.id, job.topic, job.attempts)}
+                extra = {
+                    "brooq_event": LogEvent.JOB_REQUEUED_OFTEN.value,
+                    **job_fields(job.id, job.topic, job.attempts),
+                }
                 message = (
                     "%s %s has lost its worker %d times, and may be killing it, for example by using too much memory;"
                     " set max_requeues on its task to limit how often such a job is requeued"
@@ -102,7 +105,7 @@ class EventReporter:
     def released(self, jobs: Sequence[ReapedJob]) -> None:
         """Report jobs that were requeued because the response to their claim was lost."""
         for topic, count in self._requeued(jobs, "response_lost").items():
-            extra = {"event": LogEvent.RESPONSE_LOST.value, "topic": topic, "count": count}
+            extra = {"brooq_event": LogEvent.RESPONSE_LOST.value, "topic": topic, "count": count}
             log.warning("%s: requeued %d after the response to a claim was lost", topic, count, extra=extra)
 
     def lost(self, claim: Claim) -> None:
@@ -241,7 +244,12 @@ def log_attempt(
     """Log an event of an attempt. The first placeholder of *message* receives the topic, job ID and attempt number."""
     subject = f"{claim.topic} {claim.id} attempt {claim.attempt}"
     log.log(
-        level, message, subject, *args, exc_info=error, extra={"event": event.value, **claim_fields(claim), **extra}
+        level,
+        message,
+        subject,
+        *args,
+        exc_info=error,
+        extra={"brooq_event": event.value, **claim_fields(claim), **extra},
     )
 
 
@@ -258,7 +266,7 @@ def _log_event(
     level = level or LOG_LEVELS[event]
     if not log.isEnabledFor(level):
         return
-    extra = {"event": event.value, **job_fields(job.id, job.topic, attempt)}
+    extra = {"brooq_event": event.value, **job_fields(job.id, job.topic, attempt)}
     suffix = f" {note}" if note else ""
     if duration is not None:
         extra["duration"] = round(duration, 6)

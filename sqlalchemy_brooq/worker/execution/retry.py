@@ -185,7 +185,9 @@ def _is_permanent(options: ResolvedOptions, error: BaseException, *, exempt: boo
         return not _matches(error, options.retry_on)
     except BaseException as problem:  # noqa: BLE001 - the attempt needs an outcome, whatever application code does
         message = "the retry_on function failed, so the error counts as retryable: %s"
-        log.error(message, format_error(problem), exc_info=problem, extra={"event": LogEvent.RETRY_ON_FAILED.value})
+        log.error(
+            message, format_error(problem), exc_info=problem, extra={"brooq_event": LogEvent.RETRY_ON_FAILED.value}
+        )
         return False
 
 
@@ -206,5 +208,7 @@ def _retry_delay(failures: int, options: ResolvedOptions, error: BaseException) 
             return parse_bounded_duration(options.backoff(failures, error))
         except BaseException as problem:  # noqa: BLE001 - the attempt needs an outcome, whatever application code does
             message = "the backoff function failed, using the default delay: %s"
-            log.error(message, format_error(problem), exc_info=problem, extra={"event": LogEvent.BACKOFF_FAILED.value})
+            log.error(
+                message, format_error(problem), exc_info=problem, extra={"brooq_event": LogEvent.BACKOFF_FAILED.value}
+            )
     return backoff(failures, options.backoff_base, options.backoff_max)

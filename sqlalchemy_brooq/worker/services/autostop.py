@@ -175,7 +175,7 @@ class AutoStop(Service):
         self._executor.prepare_for_kill()
         killer.request(killer.deadline)
         claim = attempt.claim
-        extra = {"event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
+        extra = {"brooq_event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
         log.error("%s %s does not stop; killing the process after its other jobs", claim.topic, claim.id, extra=extra)
 
     def time_to_kill(self) -> timedelta | None:
@@ -197,5 +197,5 @@ class AutoStop(Service):
             if reason == "recycled":
                 self._options.recycling.set()
             self.wake()
-            extra = {"event": LogEvent.WORKER_DRAINING.value, "worker": self._tracker.worker}
+            extra = {"brooq_event": LogEvent.WORKER_DRAINING.value, "worker": self._tracker.worker}
             log.info("worker %s takes no more jobs: %s", self._tracker.worker, explanation, extra=extra)

@@ -239,7 +239,7 @@ class Dispatcher(Service):
             self._tracker.outcomes.put_back([attempt], delay=LOCKED_RETRY_DELAY * 2**attempt.rejections)
             action = "retrying with a simpler outcome"
         claim = attempt.claim
-        extra = {"event": LogEvent.OUTCOME_REJECTED.value, **claim_fields(claim)}
+        extra = {"brooq_event": LogEvent.OUTCOME_REJECTED.value, **claim_fields(claim)}
         message = "the outcome of %s %s was rejected (%s); %s"
         log.error(message, claim.topic, claim.id, error, action, exc_info=error, extra=extra)
 

@@ -53,7 +53,7 @@ class LoopMonitor(Service):
         if self._pinged_at is None:
             if self._loop.blocked:
                 self._loop.blocked = False
-                log.info("the event loop is running again", extra={"event": LogEvent.LOOP_UNBLOCKED.value})
+                log.info("the event loop is running again", extra={"brooq_event": LogEvent.LOOP_UNBLOCKED.value})
                 self._on_unblocked()
             self._pinged_at = time.monotonic()
             with suppress(RuntimeError):  # the loop is closed
@@ -94,4 +94,4 @@ class LoopMonitor(Service):
             "the event loop has been blocked for %.1f s; claiming no async jobs until it continues."
             " Move blocking calls to asyncio.to_thread() or to a sync task. It is at:\n"
         ) + stack.replace("%", "%%")
-        log.error(message, self._silence(), extra={"event": LogEvent.LOOP_BLOCKED.value})
+        log.error(message, self._silence(), extra={"brooq_event": LogEvent.LOOP_BLOCKED.value})

@@ -167,7 +167,7 @@ class Retention(Service):
                     raise
                 # No job waits for retention, so this must not make the worker unhealthy.
                 message = 'retention: even deleting one job times out; retrying in %g s. Run "brooq-worker check".'
-                log.error(message, self._interval, extra={"event": LogEvent.DELETION_SKIPPED.value})
+                log.error(message, self._interval, extra={"brooq_event": LogEvent.DELETION_SKIPPED.value})
                 deleted, visited, is_last = [], [], True
             else:
                 self._batch_size.record_success()
@@ -222,7 +222,7 @@ class Retention(Service):
         return deleted, visited
 
     def _log_deleted(self, count: int, detail: str) -> None:
-        extra = {"event": LogEvent.JOBS_DELETED.value, "count": count}
+        extra = {"brooq_event": LogEvent.JOBS_DELETED.value, "count": count}
         log.info("retention: deleted %d (%s)", count, detail, extra=extra)
 
     def _log_skipped(self, row: Any, error: Any) -> None:
@@ -236,7 +236,7 @@ class Retention(Service):
             cause = reason
         if cause not in self._logged_causes:
             self._logged_causes.add(cause)
-            extra = {"event": LogEvent.DELETION_SKIPPED.value, "constraint": diag.constraint_name}
+            extra = {"brooq_event": LogEvent.DELETION_SKIPPED.value, "constraint": diag.constraint_name}
             log.warning("retention: skipping referenced or locked jobs, such as %s: %s", row.id, reason, extra=extra)
 
 
@@ -311,7 +311,7 @@ class Sampler(Service):
         self._known_topics |= unknown
         if unserved := unknown.intersection(connection.scalars(stats_sql.unserved())):
             message = "no worker has a handler for the ready jobs of %s: import the module that registers it"
-            log.warning(message, short_repr(sorted(unserved)), extra={"event": LogEvent.TOPICS_UNSERVED.value})
+            log.warning(message, short_repr(sorted(unserved)), extra={"brooq_event": LogEvent.TOPICS_UNSERVED.value})
 
     def _on_scrape(self) -> None:
         self._scraped_at = self._clock()

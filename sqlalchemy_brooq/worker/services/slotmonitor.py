@@ -56,7 +56,7 @@ class SlotMonitor(Service):
                 "all slots (%d) have been busy for a minute while ready jobs wait; --workers may be too low:"
                 " increase it (QUEUE_WORKERS), or start more workers"
             )
-            log.warning(message, slots, extra={"event": LogEvent.SLOTS_BUSY.value})
+            log.warning(message, slots, extra={"brooq_event": LogEvent.SLOTS_BUSY.value})
         return self.period
 
     def _has_waiting_jobs(self) -> bool:

@@ -35,10 +35,13 @@ def test_events_are_logged_in_order(
     with queue:
         eventually(all_settled(engine))
     received = logged_events(caplog, "Job")
+    assert not any(hasattr(item, "event") for item in received)  # structlog would take it for the message
 
     def events_of(topic: str) -> list[tuple[str, int, str | None]]:
         assert all(item.job_id == str(jobs[topic].id) for item in received if item.topic == topic)
-        return [(item.event, item.attempt, getattr(item, "error", None)) for item in received if item.topic == topic]
+        return [
+            (item.brooq_event, item.attempt, getattr(item, "error", None)) for item in received if item.topic == topic
+        ]
 
     assert events_of("ok") == [("JobClaimed", 1, None), ("JobDone", 1, None)]
     assert events_of("off") == [("JobClaimed", 1, None), ("JobCanceled", 1, "CancelJob")]

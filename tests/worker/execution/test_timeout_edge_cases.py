@@ -82,7 +82,7 @@ def test_hung_handler_is_reported_and_can_still_succeed(
 
     row = job_row(engine, blocked)
     assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)
-    events = [getattr(record, "event", None) for record in caplog.records if record.levelno >= logging.WARNING]
+    events = [getattr(record, "brooq_event", None) for record in caplog.records if record.levelno >= logging.WARNING]
     assert events == ["AttemptTimedOut", "HandlerHung"]
 
 
