@@ -91,9 +91,9 @@ def register(
             registry.replace_extension(name, extension)
             for topic, (pool, rate_limit, other) in topics.items():
                 options = HandlerOptions(pool=pool, rate_limit=rate_limit, attempt_timeout="never")
-                registry.add(topic, handler, options, queue.config, is_task=False, lock_topic=other)
+                registry.add(topic, handler, options, queue.config, lock_topic=other)
             for schedule in schedules:
-                registry.add_schedule(schedule, {})
+                registry.add_schedule(schedule)
 
 
 @contextmanager

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import asdict, replace
 from datetime import timedelta
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +18,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
-from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, first_line
+from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, adapt_commands, first_line
 from sqlalchemy_brooq.cli.options import (
     app_dir_option,
     database_engine,
@@ -81,9 +80,6 @@ def init_command(config: Path | None) -> None:
     status = "added a revision" if added else "nothing to do: the project already has the revision"
     option = "" if str(config) in {"alembic.ini", "pyproject.toml"} else f" -c {config}"
     click.echo(f"{status}; apply it with `alembic{option} upgrade head` or `flask db upgrade`")
-    if not find_spec("alembic.runtime.plugins"):
-        fix = "upgrade it, or pass include_object=brooq.include_object to context.configure()"
-        click.echo(f"Warning: before version 1.18, alembic's autogenerate drops the job table: {fix}", err=True)
 
 
 @click.command("migrate", short_help="Create or upgrade the job table.")
@@ -220,7 +216,8 @@ def _engine_to_check(queues: Sequence[Queue], url: str | None, schema: str | Non
 
 
 def _mask_finding(finding: Finding) -> Finding:
-    return replace(finding, text=mask_secrets(finding.text), advice=tuple(map(mask_secrets, finding.advice)))
+    text, *advice = (adapt_commands(mask_secrets(each)) for each in (finding.text, *finding.advice))
+    return replace(finding, text=text, advice=tuple(advice))
 
 
 def _print_finding(finding: Finding) -> None:

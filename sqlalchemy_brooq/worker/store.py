@@ -118,6 +118,12 @@ class TopicLimits(Protocol):
     """Whether any of the limits spans workers. Otherwise an ordinary claim is enough."""
     counts_leases: bool
     is_keyed: bool
+    min_priority: int
+    """The lowest priority that the claim may take."""
+
+    @property
+    def awaits_lock(self) -> bool:
+        """Whether the latest claim found the topic locked by another worker, and is about to be repeated."""
 
     def prepare(self, execute: Callable[..., Rows]) -> None:
         """Run the statements that precede the topic's lock."""
@@ -507,7 +513,7 @@ class JobStore:
         singles = ([job_id] for job_id in ids if len(rows) < limit and job_id not in self._quarantine)
         for job_id, error in isolate_rejected_rows(singles, lambda single: rows.extend(update(single[0]))):
             self._quarantine[job_id] = now + QUARANTINE_TIME
-            extra = {"event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
+            extra = {"brooq_event": LogEvent.JOB_REJECTED.value, "job_id": str(job_id)}
             log.error(
                 "could not %s job %s, skipping it: %s", action, job_id, format_error(error), exc_info=error, extra=extra
             )
