@@ -52,7 +52,17 @@ from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.services.leases import Reaper
 from sqlalchemy_brooq.worker.services.messages import MessageResolver
 from sqlalchemy_brooq.worker.services.resolver import ResolverBatch
-from sqlalchemy_brooq.worker.store import CLAIM, SEARCH, ClaimRequest, DispatchResult, JobStore, Overrides, Settlement
+from sqlalchemy_brooq.worker.store import (
+    CLAIM,
+    SEARCH,
+    START,
+    Backlog,
+    ClaimRequest,
+    DispatchResult,
+    JobStore,
+    Overrides,
+    Settlement,
+)
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CRASHED: Final = "crashed"
@@ -198,7 +208,7 @@ class InlineWorker:
         if state not in CLAIMABLE:
             raise LifecycleError(f"job {job_id} is {state}: only pending and failed jobs can be run")
         self._store.job_id = job_id
-        self._run_next()
+        self._run_next(topic)
         if not self._records:
             raise LifecycleError(f"job {job_id} is waiting for its parents, or locked by another transaction")
         if not self._has_crashed:
@@ -261,12 +271,12 @@ class InlineWorker:
         while self._failure_hooks.run_batch():
             pass
 
-    def _run_next(self) -> bool:
-        """Claim a job and run it. Return whether there was one."""
+    def _run_next(self, topic: str | None = None) -> bool:
+        """Claim a job and run it. Return whether there was a job. *topic* is as for `request_job`."""
         self._check_lifespans()
         self._resolve()
         if not (self._executor.claimed or len(self.tracker.outcomes)):
-            self._planner.request_job()
+            self._planner.request_job(topic)
         while self._planner.is_looking:
             self._dispatcher.run_once()
         if self._executor.claimed:
@@ -454,9 +464,15 @@ class _SingleJobPlanner(ClaimPlanner):
         self.is_looking = False
         """Whether no job was claimed since `request_job`, and not all backlogs were tried."""
 
-    def request_job(self) -> None:
-        """Look for one job. The dispatcher has to run for as long as `is_looking`."""
-        self.is_looking, self._has_searched = True, False
+    def request_job(self, topic: str | None = None) -> None:
+        """Look for one job. The dispatcher has to run for as long as `is_looking`.
+
+        Args:
+            topic: Claim from this topic without a search, which would only find ready jobs.
+        """
+        self.is_looking, self._has_searched = True, topic is not None
+        if topic is not None:
+            self._order.update({Backlog(0, topic): START}, complete=True)
 
     def search(self, store: JobStore, _capacity: Capacity, _now: float) -> Collection[str]:
         """Search once for each requested job."""
