@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, TRANSITIONS, Event, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, TRANSITIONS, Event, JobState
 
 FILE: Final = Path(__file__).parent / "images/states.svg"
 
@@ -112,7 +112,7 @@ def render() -> str:
 
 def _box(state: JobState) -> str:
     box = BOXES[state]
-    kind = "waiting" if state in CLAIMABLE else "held" if state in HELD else "finished"
+    kind = "waiting" if state in CLAIMABLE else "held" if state in LEASED else "finished"
     x, y = box.left + box.width // 2, box.top + box.height // 2 + 5
     return (
         f'<rect class="{kind}" x="{box.left}" y="{box.top}" width="{box.width}" height="{box.height}" rx="8"'

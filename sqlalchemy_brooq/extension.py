@@ -184,7 +184,7 @@ class RunningJob:
     @property
     def has_ended(self) -> bool:
         """Whether the attempt has ended without the handler, as by a cancellation. `Claim.check` then raises."""
-        return self._attempt.given_up
+        return self._attempt.is_abandoned
 
     def update(self, meta: Mapping[str, Any], *, renew_attempts: bool = False, **columns: Any) -> dict[str, Any]:
         """Add *meta* to the job's ``meta``, set its *columns*, and commit. Return the new ``meta``.
@@ -214,9 +214,9 @@ class RunningJob:
         """Make the job ``dead`` with *error* as its ``last_error``."""
         raise ExactOutcome(_dead(error)) from error
 
-    def give_up(self, error: BaseException) -> None:
+    def abandon(self, error: BaseException) -> None:
         """Like `fail`, but without waiting for the handler. Any thread may call this."""
-        if self._attempt.give_up(MaxExecutionExceeded(str(error))):
+        if self._attempt.abandon(MaxExecutionExceeded(str(error))):
             self._tracker.settle(self._attempt, _dead(error))
 
     def discard_thread(self) -> None:

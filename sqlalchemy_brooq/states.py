@@ -42,7 +42,7 @@ class Event(StrEnum):
 
 
 CLAIMABLE: Final = frozenset({JobState.PENDING, JobState.FAILED})
-HELD: Final = frozenset({JobState.PROCESSING})
+LEASED: Final = frozenset({JobState.PROCESSING})
 TERMINAL: Final = frozenset({JobState.DONE, JobState.DEAD, JobState.CANCELED})
 UNFINISHED: Final = frozenset(JobState) - TERMINAL
 UNSUCCESSFUL: Final = TERMINAL - {JobState.DONE}
@@ -51,11 +51,11 @@ UNSUCCESSFUL: Final = TERMINAL - {JobState.DONE}
 TRANSITIONS: Final[Mapping[Event, tuple[frozenset[JobState], JobState]]] = MappingProxyType(
     {
         Event.CLAIMED: (CLAIMABLE, JobState.PROCESSING),
-        Event.DONE: (HELD, JobState.DONE),
-        Event.FAILED: (HELD, JobState.FAILED),
-        Event.DEAD: (HELD, JobState.DEAD),
-        Event.CANCELED: (CLAIMABLE | HELD, JobState.CANCELED),
-        Event.REQUEUED: (HELD, JobState.PENDING),
+        Event.DONE: (LEASED, JobState.DONE),
+        Event.FAILED: (LEASED, JobState.FAILED),
+        Event.DEAD: (LEASED, JobState.DEAD),
+        Event.CANCELED: (CLAIMABLE | LEASED, JobState.CANCELED),
+        Event.REQUEUED: (LEASED, JobState.PENDING),
     }
 )
 

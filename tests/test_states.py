@@ -8,7 +8,7 @@ from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import (
     CHANNEL,
     CLAIMABLE,
-    HELD,
+    LEASED,
     MAX_ERROR_LENGTH,
     MAX_NAME_LENGTH,
     PRIORITIES,
@@ -42,11 +42,11 @@ def test_limits() -> None:
     ("event", "sources", "target"),
     [
         (Event.CLAIMED, CLAIMABLE, JobState.PROCESSING),
-        (Event.DONE, HELD, JobState.DONE),
-        (Event.FAILED, HELD, JobState.FAILED),
-        (Event.DEAD, HELD, JobState.DEAD),
-        (Event.CANCELED, CLAIMABLE | HELD, JobState.CANCELED),
-        (Event.REQUEUED, HELD, JobState.PENDING),
+        (Event.DONE, LEASED, JobState.DONE),
+        (Event.FAILED, LEASED, JobState.FAILED),
+        (Event.DEAD, LEASED, JobState.DEAD),
+        (Event.CANCELED, CLAIMABLE | LEASED, JobState.CANCELED),
+        (Event.REQUEUED, LEASED, JobState.PENDING),
     ],
 )
 def test_transitions(event: Event, sources: frozenset[JobState], target: JobState) -> None:
@@ -55,5 +55,5 @@ def test_transitions(event: Event, sources: frozenset[JobState], target: JobStat
 
 def test_state_groups() -> None:
     assert {JobState.PENDING, JobState.FAILED} == CLAIMABLE
-    assert {JobState.PROCESSING} == HELD
+    assert {JobState.PROCESSING} == LEASED
     assert {JobState.DONE, JobState.DEAD, JobState.CANCELED} == TERMINAL

@@ -30,7 +30,7 @@ from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, J
 
 Action: TypeAlias = Literal["cancel", "replay", "retry"]
 
-BATCH_SIZE: Final = 500
+CHUNK_SIZE: Final = 500
 """Jobs changed per transaction."""
 FETCH_SIZE: Final = 10_000
 RETRY_DELAYS: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
@@ -52,10 +52,10 @@ class IdList:
         """Add an ID."""
         self._bytes += job_id.bytes
 
-    def batches(self) -> Iterator[list[UUID]]:
-        """Yield the IDs in order, in lists of at most `BATCH_SIZE`."""
-        for start in range(0, len(self._bytes), BATCH_SIZE * 16):
-            chunk = bytes(self._bytes[start : start + BATCH_SIZE * 16])
+    def chunks(self) -> Iterator[list[UUID]]:
+        """Yield the IDs in order, in lists of at most `CHUNK_SIZE`."""
+        for start in range(0, len(self._bytes), CHUNK_SIZE * 16):
+            chunk = bytes(self._bytes[start : start + CHUNK_SIZE * 16])
             yield [UUID(bytes=chunk[offset : offset + 16]) for offset in range(0, len(chunk), 16)]
 
 
@@ -137,17 +137,17 @@ def cancel_jobs(
         counts: Updated after each transaction.
         states: Skip jobs that are no longer in one of these states.
         attribution: Stored with each job that is changed.
-        progress: Called after each batch.
+        progress: Called after each chunk.
 
     Raises:
         sqlalchemy.exc.DBAPIError: The database rejected a job. All others have been processed.
     """
-    statement = jobs_sql.cancel_batch(states)
+    statement = jobs_sql.cancel_chunk(states)
     copies: list[UUID] = []
 
-    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
-        rows = connection.execute(statement, {"job_id": batch, **asdict(attribution)}).all()
-        changes.holders.update(row.locked_by for row in rows if row.locked_by)
+    def write(connection: Connection, chunk: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
+        rows = connection.execute(statement, {"job_id": chunk, **asdict(attribution)}).all()
+        changes.owners.update(row.locked_by for row in rows if row.locked_by)
         return {row.id: row.starts_hook for row in rows}
 
     def skip(job: Any) -> bool:
@@ -188,12 +188,12 @@ def replay_jobs(
     the new jobs start over. The other arguments and the errors are those of `cancel_jobs`.
     """
 
-    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
+    def write(connection: Connection, chunk: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-        copies = replay_many(connection, batch, changes, attribution, restart=restart)
+        copies = replay_many(connection, chunk, changes, attribution, restart=restart)
         if replays is not None:
             replays.update((job_id, Enqueued(copy_id, created=True)) for job_id, copy_id in copies.items())
-        return dict.fromkeys(copies.keys() & batch, False)
+        return dict.fromkeys(copies.keys() & chunk, False)
 
     def skip(job: Any) -> bool:
         if job.state not in TERMINAL:
@@ -224,10 +224,10 @@ def retry_jobs(
     progress: Callable[[], object] = lambda: None,
 ) -> None:
     """Make the given jobs ready if they only wait for their time. Arguments and errors are as for `cancel_jobs`."""
-    statement = jobs_sql.retry_batch(states)
+    statement = jobs_sql.retry_chunk(states)
 
-    def write(connection: Connection, batch: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
-        rows = connection.execute(statement, {"job_id": batch}).all()
+    def write(connection: Connection, chunk: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
+        rows = connection.execute(statement, {"job_id": chunk}).all()
         changes.topics.update(row.topic for row in rows)
         return {row.id: False for row in rows}
 
@@ -274,8 +274,8 @@ class _BulkAction:
         rejection = None
         for delay in (0.0, *RETRY_DELAYS):
             time.sleep(delay)
-            for batch in ids.batches():
-                for job_id, error in isolate_rejected_rows([batch], self._process, _is_row_error):
+            for chunk in ids.chunks():
+                for job_id, error in isolate_rejected_rows([chunk], self._process, _is_row_error):
                     if is_row_rejected(error):
                         rejection = rejection or error
                     else:
@@ -290,10 +290,10 @@ class _BulkAction:
         if rejection is not None:
             raise rejection
 
-    def _process(self, batch: list[UUID]) -> None:
+    def _process(self, chunk: list[UUID]) -> None:
         with notify.transaction(self.transactions) as (connection, changes):
-            changed = self.write(connection, batch, changes)
-            unchanged = [job_id for job_id in batch if job_id not in changed]
+            changed = self.write(connection, chunk, changes)
+            unchanged = [job_id for job_id in chunk if job_id not in changed]
             rows = connection.execute(self.statuses, {"job_id": unchanged}) if unchanged else ()
             jobs = {row.id: row for row in rows}
         self.counts.changed += len(changed)  # right after the commit, in case of Ctrl-C

@@ -28,7 +28,7 @@ from sqlalchemy_brooq.db.sql import search as search_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, Order, TimeBound, Waiting
 from sqlalchemy_brooq.errors import BrooqError
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, TERMINAL, JobState, Lease
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import format_duration
 
@@ -258,7 +258,7 @@ class JobView:
         """When the job became (or will become) ready or blocked, was claimed, or finished, depending on its state."""
         if self.state in CLAIMABLE:
             return self.created_at if self.is_blocked else self.available_at
-        return (self.claimed_at or self.updated_at) if self.state in HELD else self.updated_at
+        return (self.claimed_at or self.updated_at) if self.state in LEASED else self.updated_at
 
     @property
     def waited(self) -> timedelta | None:
@@ -275,7 +275,7 @@ class JobView:
         """The duration of the latest attempt, so far if it is running; ``None`` if unknown or never attempted."""
         if self.claimed_at is None:
             return None
-        if self.state in HELD:
+        if self.state in LEASED:
             return max(self.as_of - self.claimed_at, timedelta(0))
         # A job that was canceled while waiting has no lease, and plain SQL may finish a job without setting updated_at.
         settled = self.state == JobState.FAILED or (self.state in TERMINAL and self.lease is not None)

@@ -42,7 +42,7 @@ from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.producer.api import enqueue
-from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, HELD, TERMINAL, Enqueued, JobState
+from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, LEASED, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr, suggest
 
 _JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>", "")  # the last is a mark, such as "replayed"
@@ -378,11 +378,11 @@ def _describe_age(job: JobView) -> str:
         return f"waiting for a message, for up to {duration}"
     if job.state in CLAIMABLE:
         return f"ready in {duration}" if age < timedelta(0) else f"ready for {duration}"
-    return f"for {duration}" if job.state in HELD else f"{duration} ago"
+    return f"for {duration}" if job.state in LEASED else f"{duration} ago"
 
 
 def _describe_lease(job: JobView) -> str | None:
-    if job.lease is None or job.state not in HELD:
+    if job.lease is None or job.state not in LEASED:
         return None
     remaining = job.lease.until - job.as_of
     until, duration = output.format_value(job.lease.until), output.format_value(abs(remaining))

@@ -154,30 +154,30 @@ def is_row_rejected(error: BaseException) -> bool:
 
 
 def isolate_rejected_rows(
-    batches: Iterable[list[_T]],
+    chunks: Iterable[list[_T]],
     write: Callable[[list[_T]], object],
     is_rejected: Callable[[Exception], bool] = is_row_rejected,
 ) -> Iterator[tuple[_T, Exception]]:
     """Write all rows that the database accepts, and yield each of the others with its error.
 
-    One rejected row fails a whole statement, so a rejected batch is bisected until that row is alone. Rows are written
+    One rejected row fails a whole statement, so a rejected chunk is bisected until that row is alone. Rows are written
     while the caller iterates.
 
     Args:
-        batches: The rows to write. For a single-row statement, pass batches of one.
-        write: Writes a batch atomically, in a transaction or savepoint.
+        chunks: The rows to write. For a single-row statement, pass chunks of one.
+        write: Writes a chunk atomically, in a transaction or savepoint.
         is_rejected: Returns whether an error was caused by a row. Other errors propagate.
     """
-    for batch in batches:
+    for chunk in chunks:
         try:
-            write(batch)
+            write(chunk)
         except Exception as error:
             if not is_rejected(error):
                 raise
-            if middle := len(batch) // 2:
-                yield from isolate_rejected_rows([batch[:middle], batch[middle:]], write, is_rejected)
+            if middle := len(chunk) // 2:
+                yield from isolate_rejected_rows([chunk[:middle], chunk[middle:]], write, is_rejected)
             else:
-                yield batch[0], error
+                yield chunk[0], error
 
 
 def server_message(error: BaseException) -> str | None:

@@ -37,7 +37,7 @@ class Outcome:
     """The names of the messages that end the `delay` early."""
     hold: Literal["key", "topic"] | None = None
     """Whether the other jobs of the key or of the topic wait for the `delay` too."""
-    returned: bool = False
+    prefetched: bool = False
     """Whether the job was prefetched, and is given back instead of started."""
     next_batch: bool = False
     """Whether the job is requeued because it has committed a batch. Only its own transaction can write this."""
@@ -78,7 +78,7 @@ SUCCESS: Final = Outcome(Event.DONE)
 """The outcome of a job that has succeeded, without a result. Most attempts end with this object."""
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """The outcome that makes a job pending again without counting the attempt."""
-RETURNED: Final = replace(RELEASED, returned=True)
+RELEASED_PREFETCHED: Final = replace(RELEASED, prefetched=True)
 """The outcome of a prefetched job that is given back instead of started."""
 NEXT_BATCH: Final = Outcome(Event.REQUEUED, next_batch=True)
 """The outcome of a batch that more rows may follow."""

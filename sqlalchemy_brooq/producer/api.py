@@ -57,9 +57,9 @@ SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncSessionLike: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
 _T = TypeVar("_T")
 
-MAX_BATCH_JOBS: Final = 10_000
+MAX_CHUNK_JOBS: Final = 10_000
 """How many jobs `enqueue_many` reads before it writes them."""
-MAX_BATCH_CHARS: Final = 2**20
+MAX_CHUNK_CHARS: Final = 2**20
 """How many characters of payload `enqueue_many` reads before it writes. The Python objects are many times larger."""
 
 _defaults_to_read_committed: Final[WeakKeyDictionary[Dialect, bool]] = WeakKeyDictionary()
@@ -108,13 +108,13 @@ def enqueue(session: SessionLike, job: Job) -> Enqueued:
 def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     """Enqueue many jobs in the transaction of *session*, using few statements.
 
-    *jobs* is read and written in batches of up to 10,000, so it can be a generator of any length, and it may use the
+    *jobs* is read and written in chunks of up to 10,000, so it can be a generator of any length, and it may use the
     session. If a job is invalid or the generator raises, the jobs that this call has written are deleted again; updates
     of debounced jobs remain until you roll back. The objects stay transient, and their ``id`` is that of their row.
 
     With psycopg, jobs without a key, start time or expiry are usually written with COPY, which does not trigger
-    SQLAlchemy's ``before_cursor_execute`` event. Within a batch, keys are written in sorted order, so concurrent
-    producers cannot deadlock on them. Sort the jobs by key if they span several batches.
+    SQLAlchemy's ``before_cursor_execute`` event. Within a chunk, keys are written in sorted order, so concurrent
+    producers cannot deadlock on them. Sort the jobs by key if they span several chunks.
 
     Args:
         session: As for `enqueue`.
@@ -136,9 +136,9 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)
     results: list[Enqueued] = []
 
-    def write(batch: list[Job], rows: orm.IndexedRows) -> list[Enqueued]:
+    def write(chunk: list[Job], rows: orm.IndexedRows) -> list[Enqueued]:
         extensions.announce_write(target)
-        by_index = _enqueue_attached(target, batch, rows)
+        by_index = _enqueue_attached(target, chunk, rows)
         for index in by_index:
             rows.pop(index, None)
         for connection, group in orm.group_by_connection(target, rows).items():
@@ -146,12 +146,12 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
             changes[connection].find_table(connection)
             inserted[connection] += written
             by_index.update(zip(group, written, strict=False))  # any further results belong to ancestors
-        return [by_index[index] for index in range(len(batch))]
+        return [by_index[index] for index in range(len(chunk))]
 
     try:
-        for batch in _read_batches(target, jobs):
-            results += write(*batch)
-            del batch  # free the jobs before the next batch is read
+        for chunk in _read_chunks(target, jobs):
+            results += write(*chunk)
+            del chunk  # free the jobs before the next chunk is read
     except Exception:
         # A savepoint cannot be used instead: the iterable may flush the session, which would not notice the rollback.
         for connection, written in inserted.items():
@@ -199,7 +199,7 @@ def cancel(session: SessionLike, job_id: UUID | str, *, by: str | None = None, r
             orm.synchronize(target, job_id, shard, state=state, updated_at=row.updated_at)
         if canceled:
             if canceled.locked_by:
-                _record(target, connection, JobChanges(holders={canceled.locked_by}))
+                _record(target, connection, JobChanges(owners={canceled.locked_by}))
             return True
         latest = find_latest_copy(connection, job_id)
         if latest is None:
@@ -561,22 +561,22 @@ def _enqueue_on_connection(connection: Connection, job: Job, changes: JobChanges
     return insert.insert_transient(connection, [insert.prepare(job, orm.get_serializer(connection))], changes)[0]
 
 
-def _read_batches(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], orm.IndexedRows]]:
-    """Yield *jobs* in batches, with the validated rows of the transient jobs. A session validates its own jobs."""
+def _read_chunks(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], orm.IndexedRows]]:
+    """Yield *jobs* in chunks, with the validated rows of the transient jobs. A session validates its own jobs."""
     prepare = orm.get_preparer(target)
-    batch: list[Job] = []
+    chunk: list[Job] = []
     rows, chars = {}, 0
     for job in jobs:
         _require_job("enqueue_many", job)
         if not _is_attached(target, job):
-            row = rows[len(batch)] = prepare(job)
+            row = rows[len(chunk)] = prepare(job)
             chars += len(row.payload)
-        batch.append(job)
-        if len(batch) >= MAX_BATCH_JOBS or chars >= MAX_BATCH_CHARS:
-            yield batch, rows
-            batch, rows, chars = [], {}, 0
-    if batch:
-        yield batch, rows
+        chunk.append(job)
+        if len(chunk) >= MAX_CHUNK_JOBS or chars >= MAX_CHUNK_CHARS:
+            yield chunk, rows
+            chunk, rows, chars = [], {}, 0
+    if chunk:
+        yield chunk, rows
 
 
 def _is_attached(target: Session | Connection, job: Job) -> bool:
@@ -584,11 +584,11 @@ def _is_attached(target: Session | Connection, job: Job) -> bool:
     return state.key is not None or (state.session_id is not None and isinstance(target, Session))
 
 
-def _enqueue_attached(target: Session | Connection, batch: list[Job], rows: orm.IndexedRows) -> dict[int, Enqueued]:
+def _enqueue_attached(target: Session | Connection, chunk: list[Job], rows: orm.IndexedRows) -> dict[int, Enqueued]:
     """Autoflush, and enqueue the jobs that have a row or belong to a session. Return their results by index."""
-    created = orm.insert_pending(target, batch) if isinstance(target, Session) else set()
+    created = orm.insert_pending(target, chunk) if isinstance(target, Session) else set()
     # Checked again, because the iterable may add a job to the session after yielding it.
-    attached = {index: job for index, job in enumerate(batch) if index not in rows or _is_attached(target, job)}
+    attached = {index: job for index, job in enumerate(chunk) if index not in rows or _is_attached(target, job)}
     results = {}
     for index, job in attached.items():
         identity = instance_state(job).identity

@@ -22,7 +22,7 @@ from sqlalchemy_brooq.db.connection import DUPLICATES, is_autocommit
 from sqlalchemy_brooq.db.schema import raise_if_outdated, translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.db.sql.catalog import has_privilege
-from sqlalchemy_brooq.db.sql.common import IN_BATCH
+from sqlalchemy_brooq.db.sql.common import IN_CHUNK
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
 from sqlalchemy_brooq.db.sql.leases import cancel_expired
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
@@ -345,7 +345,7 @@ def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list
             following_topics.add(row.topic)
     if any("created_at" not in rows[index].extra for index in indexes.values()):
         start = connection.execute(sql.statement_time()).scalar_one().astimezone(UTC)
-        # Inserting a row takes longer than a microsecond, so the next batch starts after this one.
+        # Inserting a row takes longer than a microsecond, so the next chunk starts after this one.
         for offset, index in enumerate(indexes.values()):
             extra = {"created_at": start + timedelta(microseconds=offset), **rows[index].extra}
             rows[index] = rows[index]._replace(extra=extra)
@@ -454,15 +454,15 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
     existing = job._asdict()
     timestamps = job.available_at, job.created_at, job.updated_at, job.expires_at
     result = InsertResult(job.id, job.id == row.id, job.table_oid, *timestamps, existing=existing)
-    if job.id == starved_id and result.is_due and _release_debounce_key(connection, job.id):
+    if job.id == starved_id and result.is_due and _clear_debounce_key(connection, job.id):
         existing["debounce_key"] = None
     return {row.id: result}
 
 
-def _release_debounce_key(connection: Connection, job_id: UUID) -> bool:
+def _clear_debounce_key(connection: Connection, job_id: UUID) -> bool:
     """Remove the key of a starved job, unless its topic is known to be paused. Return whether the key was removed."""
     sees_pauses = _is_granted(connection, "SELECT", PAUSE.name)
-    return connection.scalar(sql.release_debounce_key(unless_paused=sees_pauses), {"job_id": job_id}) is not None
+    return connection.scalar(sql.clear_debounce_key(unless_paused=sees_pauses), {"job_id": job_id}) is not None
 
 
 def _free_expired_keys(connection: Connection, rows: Sequence[InsertParams], found: Sequence[Any]) -> set[UUID]:
@@ -474,8 +474,8 @@ def _free_expired_keys(connection: Connection, rows: Sequence[InsertParams], fou
     holders = {old.given: old.id for old in found if old.given in unique and old.is_expired and old.given != old.id}
     if not holders or not _is_granted(connection, "UPDATE", JOB.name):
         return set()
-    parameters = {"job_id": list(holders.values()), "batch": len(holders)}
-    canceled = set(connection.scalars(cancel_expired(IN_BATCH), parameters))
+    parameters = {"job_id": list(holders.values()), "chunk_size": len(holders)}
+    canceled = set(connection.scalars(cancel_expired(IN_CHUNK), parameters))
     return {row_id for row_id, holder in holders.items() if holder in canceled}
 
 

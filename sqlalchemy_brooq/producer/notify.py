@@ -47,7 +47,7 @@ class JobChanges:
     """The number of enqueued jobs by ``(topic, created)``."""
     topics: set[str] = field(default_factory=set)
     """The topics whose workers should look for jobs."""
-    holders: set[str] = field(default_factory=set)
+    owners: set[str] = field(default_factory=set)
     """The workers that hold the leases of the canceled jobs."""
     wakes_resolver: bool = False
     """Whether the resolver has work: some of the new jobs have parents, or a message was sent."""
@@ -64,7 +64,7 @@ class JobChanges:
         """Add *other* to these changes."""
         self.counts.update(other.counts)
         self.topics |= other.topics
-        self.holders |= other.holders
+        self.owners |= other.owners
         self.wakes_resolver |= other.wakes_resolver
         self.tables |= other.tables
 
@@ -75,7 +75,7 @@ class JobChanges:
 
     def wakeups(self) -> set[str]:
         """Return the ``NOTIFY`` payloads for these changes."""
-        cancels = (f"{CANCEL_PREFIX}{holder}" for holder in self.holders)
+        cancels = (f"{CANCEL_PREFIX}{owner}" for owner in self.owners)
         wakeups = self.topics.union(cancel for cancel in cancels if len(cancel.encode()) <= _MAX_PAYLOAD_BYTES)
         if self.wakes_resolver:
             wakeups.add(RESOLVE_WAKEUP)
@@ -119,7 +119,7 @@ def report(connection: Connection, changes: JobChanges) -> None:
 
 
 def _publish(connection: Connection, changes: JobChanges) -> None:
-    if changes.counts or changes.topics or changes.holders or changes.wakes_resolver:
+    if changes.counts or changes.topics or changes.owners or changes.wakes_resolver:
         for callback in _subscribers.copy().values():
             try:
                 callback(changes, translated_schema(connection))

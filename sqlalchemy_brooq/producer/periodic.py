@@ -77,8 +77,8 @@ def unfinished_jobs(connection: Connection, rows: Rows) -> set[UUID]:
 def fire(connection: Connection, plans: list[Plan], changes: JobChanges) -> None:
     """Enqueue the jobs of *plans*, count them in *changes*, and advance their schedules."""
 
-    def insert(batch: list[Plan]) -> None:
-        if jobs := [job for plan in batch for job in plan.jobs]:
+    def insert(chunk: list[Plan]) -> None:
+        if jobs := [job for plan in chunk for job in plan.jobs]:
             with connection.begin_nested():
                 insert_transient(connection, jobs, changes)
 

@@ -99,7 +99,7 @@ def replay_many(
         follow_replays(connection, [job.id for job in locked if job.waits_for])  # the originals that never ran
         restarted = requested.intersection(originals.values()) if restart else ()
         parameters = {**_parameters(originals), **asdict(attribution), "restart_id": restarted}
-        rows = connection.execute(replays_sql.replay_batch(), parameters).all()
+        rows = connection.execute(replays_sql.replay_chunk(), parameters).all()
         if not rows:
             continue
         inserted = {row.id: originals[row.id] for row in rows}

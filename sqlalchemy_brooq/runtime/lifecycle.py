@@ -332,7 +332,7 @@ class QueueState:
             worker.check_for_jobs(changes.topics)
         if changes.wakes_resolver:
             worker.wake_resolver()
-        if worker.name in changes.holders:
+        if worker.name in changes.owners:
             worker.check_leases()
 
 

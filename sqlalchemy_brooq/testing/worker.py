@@ -51,7 +51,7 @@ from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.services.leases import Reaper
 from sqlalchemy_brooq.worker.services.messages import MessageResolver
-from sqlalchemy_brooq.worker.services.resolver import ResolverBatch
+from sqlalchemy_brooq.worker.services.resolver import ResolverChunk
 from sqlalchemy_brooq.worker.store import (
     CLAIM,
     SEARCH,
@@ -248,7 +248,7 @@ class InlineWorker:
     def _reap(self) -> None:
         with short_transaction(self.engine) as connection:
             connection.execute(statements.expire_overdue_jobs(), {"older_id": self._older})
-        while self._reaper.run_once() == 0.0:  # no delay means that there is another batch
+        while self._reaper.run_once() == 0.0:  # no delay means that there is another chunk
             pass
 
     def _resolve(self) -> None:
@@ -257,18 +257,18 @@ class InlineWorker:
             messages, last = MessageResolver(connection), None
             while last := messages.run(last):
                 pass
-            batch, count = ResolverBatch(connection), -1
-            while len(batch.canceled) + batch.repaired > count and (work := connection.execute(probe()).one()).is_due:
-                cursor, count = None, len(batch.canceled) + batch.repaired
-                while cursor := batch.run(cursor):
+            chunk, count = ResolverChunk(connection), -1
+            while len(chunk.canceled) + chunk.repaired > count and (work := connection.execute(probe()).one()).is_due:
+                cursor, count = None, len(chunk.canceled) + chunk.repaired
+                while cursor := chunk.run(cursor):
                     pass
-        for job in batch.canceled:
+        for job in chunk.canceled:
             self._reporter.canceled(job, job.last_error)
         if work.has_hooks:
             self._enqueue_hooks()
 
     def _enqueue_hooks(self) -> None:
-        while self._failure_hooks.run_batch():
+        while self._failure_hooks.run_chunk():
             pass
 
     def _run_next(self, topic: str | None = None) -> bool:

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from sqlalchemy_brooq.admin.jobs import JobView
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.web.formatting import format_duration
 
@@ -101,7 +101,7 @@ def _attempt_events(job: JobView, max_attempts: int | None) -> Iterator[Event]:
     yield Event(title, job.claimed_at, f"on {job.lease.worker}" if job.lease else "")
     if job.state is JobState.FAILED:
         yield Event("Attempt failed", job.updated_at, _describe_runtime(job), icon=job.state)
-    if job.state in HELD:
+    if job.state in LEASED:
         yield Event("Processing", detail=f"for {format_duration(job.ran)}", icon=job.state)
         if job.lease is not None:
             yield _lease_event(job.lease.until, job.as_of)

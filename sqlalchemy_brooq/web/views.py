@@ -30,7 +30,7 @@ from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH, Attribution
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, graph, steps, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import DAY_BUCKETS, MAX_BULK_JOBS, TooManyJobsError, current_backend
@@ -83,7 +83,7 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         timedelta=timedelta,
         version=__version__,
         states=list(JobState),
-        active_states=CLAIMABLE | HELD,
+        active_states=CLAIMABLE | LEASED,
         terminal_states=TERMINAL,
         bar_width=timeline.BAR_WIDTH,
         line_height=graph.LINE_HEIGHT,

@@ -33,14 +33,14 @@ SHARED: Final = "shared"
 TRANSACTION_TIMEOUT: Final = 10.0
 """Seconds that a service's transaction may occupy the shared connection."""
 SUCCESSES_PER_DOUBLING: Final = 20
-"""The number of batches after which a reduced `BatchSize` doubles."""
+"""The number of chunks after which a reduced `ChunkSize` doubles."""
 
 AppContext = Callable[[], AbstractContextManager[object]]
 """Returns a context such as Flask's application context, which event listeners on the application's engine may need."""
 
 
-class BatchSize:
-    """A batch size that shrinks after a timeout, and slowly grows back to *maximum*."""
+class ChunkSize:
+    """A chunk size that shrinks after a timeout, and slowly grows back to *maximum*."""
 
     def __init__(self, maximum: int) -> None:
         self.value = self.maximum = maximum
@@ -48,14 +48,14 @@ class BatchSize:
         self._successes = 0
 
     def reduce(self) -> bool:
-        """Make the next batch smaller. Return False if the size is already 1."""
+        """Make the next chunk smaller. Return False if the size is already 1."""
         previous = self.value
         self.value = max(1, previous // 4)
         self._successes = 0
         return self.value < previous
 
     def reduce_after(self, error: BaseException, subject: str) -> bool:
-        """Make the next batch smaller if *error* is a statement timeout, and return whether the size has changed.
+        """Make the next chunk smaller if *error* is a statement timeout, and return whether the size has changed.
 
         Each time the size reaches a new minimum, a warning says that *subject* timed out.
         """
@@ -68,7 +68,7 @@ class BatchSize:
         return True
 
     def record_success(self) -> None:
-        """Note that a batch has finished in time."""
+        """Note that a chunk has finished in time."""
         self._successes += 1
         if self._successes >= SUCCESSES_PER_DOUBLING:
             self.value = min(self.value * 2, self.maximum)

@@ -39,7 +39,7 @@ from sqlalchemy_brooq.telemetry.logs import shorten_traceback
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
-MAX_BATCH_SIZE: Final = 500
+MAX_CHUNK_SIZE: Final = 500
 """The maximum number of outcomes, and of claims, in one statement."""
 LOCKED_RETRY_DELAY: Final = 0.05
 """Seconds before retrying an outcome whose row was locked by another transaction."""
@@ -75,7 +75,7 @@ CLAIM_SELECTED: Final = limits_sql.claim_selected()
 CLAIM_SELECTED_BY_KEY: Final = limits_sql.claim_selected(by_key=True)
 READ_CLAIMED: Final = limits_sql.read_claimed()
 RENEW: Final = leases_sql.renew()
-STILL_HELD: Final = leases_sql.still_held()
+STILL_OWNED: Final = leases_sql.still_owned()
 RELEASE: Final = leases_sql.release()
 EXPIRE_LEASES: Final = leases_sql.expire_leases()
 WRITE_PROGRESS: Final = leases_sql.write_progress()
@@ -147,9 +147,9 @@ class SearchResult(NamedTuple):
     """The result of `JobStore.search`."""
 
     backlogs: Mapping[Backlog, Cursor]
-    """The first ready job of each topic and priority, except those of paused and held topics."""
+    """The first ready job of each topic and priority, except those of paused and is_owned topics."""
     paused: Collection[str]
-    """The paused and held topics, with or without a ready job."""
+    """The paused and is_owned topics, with or without a ready job."""
     as_of: datetime
     """When the search began, on the database's clock."""
     seconds: float
@@ -184,7 +184,7 @@ class DispatchResult(NamedTuple):
 class ClaimStatus(NamedTuple):
     """The status of a claim whose outcome was not written."""
 
-    held: bool
+    is_owned: bool
     """Whether the claim still holds the job, which means that another transaction had locked the row."""
     state: JobState | None
     """The job's state; ``None`` if it was claimed again or deleted."""
@@ -202,7 +202,7 @@ class ReapedJob(NamedTuple):
     """The worker whose lease expired."""
 
 
-class BatchRejected(Exception):  # noqa: N818
+class ChunkRejected(Exception):  # noqa: N818
     """The database rejected one outcome, so none of the batch was written."""
 
 
@@ -254,14 +254,14 @@ class JobStore:
         Nor can one that is `without_search`. No request can be combined with a hold, which it would not see.
 
         Raises:
-            BatchRejected: One of *settlements* cannot be written. Nothing was changed.
+            ChunkRejected: One of *settlements* cannot be written. Nothing was changed.
         """
         try:
             return self._settle_and_claim(settlements, request)
         except Exception as error:
             if request is None or not is_row_rejected(error):
                 if settlements and (isinstance(error, _VALUE_ERRORS) or is_from_function(error)):
-                    raise BatchRejected(format_error(error)) from error
+                    raise ChunkRejected(format_error(error)) from error
                 raise
         # An outcome or a claim was rejected. If the outcomes alone can be written, it was a claim.
         unwritten = self.settle_and_claim(settlements, None).unwritten if settlements else ()
@@ -294,7 +294,7 @@ class JobStore:
         return SearchResult(backlogs, paused, as_of, max(0.0, seconds), overrides, hold_ends_in)
 
     def topic_statuses(self, topics: Collection[TopicLimits]) -> Rows:
-        """Return the status of each of *topics* that has a ready job and is not paused or held."""
+        """Return the status of each of *topics* that has a ready job and is not paused or is_owned."""
         names, count_leases = [topic.name for topic in topics], any(topic.counts_leases for topic in topics)
         return self.execute(TOPIC_STATUSES, limited_topic=names, count_leases=count_leases)
 
@@ -306,8 +306,8 @@ class JobStore:
     def claim_statuses(self, claims: Sequence[Claim]) -> list[ClaimStatus]:
         """Return the status of each of *claims*."""
         rows = self.execute(CLAIM_STATUSES, **claim_parameters(self._worker, claims))
-        statuses = {n - 1: ClaimStatus(held, JobState(state)) for n, held, state in rows}
-        return [statuses.get(index, ClaimStatus(held=False, state=None)) for index in range(len(claims))]
+        statuses = {n - 1: ClaimStatus(is_owned, JobState(state)) for n, is_owned, state in rows}
+        return [statuses.get(index, ClaimStatus(is_owned=False, state=None)) for index in range(len(claims))]
 
     def release(self, known: Sequence[Claim]) -> list[ReapedJob]:
         """Requeue the jobs claimed by this worker, except those of the *known* claims."""
@@ -339,10 +339,10 @@ class JobStore:
 
         return self._update_claims("write the progress of", list(progress), write)
 
-    def still_held(self, claims: Sequence[Claim]) -> list[bool]:
+    def still_owned(self, claims: Sequence[Claim]) -> list[bool]:
         """Return whether each of *claims* still holds its job, ignoring uncommitted changes."""
-        held = {n - 1 for (n,) in self.execute(STILL_HELD, **claim_parameters(self._worker, claims))}
-        return [index in held for index in range(len(claims))]
+        owned = {n - 1 for (n,) in self.execute(STILL_OWNED, **claim_parameters(self._worker, claims))}
+        return [index in owned for index in range(len(claims))]
 
     def expire_leases(self, workers: Iterable[str]) -> None:
         """End the leases of *workers* now. Those of locked or rejected jobs run out as usual."""
@@ -375,7 +375,7 @@ class JobStore:
 
     def delete_ended_holds(self, limit: int) -> int:
         """Delete up to *limit* holds that have ended, and as much state of idle keys. Return the larger number."""
-        [(count,)] = self.execute(holds_sql.delete_ended(), batch=limit)
+        [(count,)] = self.execute(holds_sql.delete_ended(), chunk_size=limit)
         return int(count)
 
     def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
@@ -475,7 +475,7 @@ class JobStore:
         def claim(job_id: UUID) -> Rows:
             return self.execute(CLAIM_ONE, worker=self._worker, lease=self.lease, job_id=job_id)
 
-        limit = MAX_BATCH_SIZE + len(self._quarantine)  # enough to get past the rejected jobs
+        limit = MAX_CHUNK_SIZE + len(self._quarantine)  # enough to get past the rejected jobs
         widened = request._replace(branches=[branch._replace(limit=limit) for branch in request.branches])
         shares = self.execute(CANDIDATES, want=request.want, **request_parameters(request))
         candidates = [*shares, *self.execute(CANDIDATES, want=limit, **request_parameters(widened))]
@@ -486,13 +486,13 @@ class JobStore:
         """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
         execute = partial(self.execute_ordered, **parameters)
         try:
-            return execute(update(), batch=limit)
+            return execute(update(), chunk_size=limit)
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise
-        ids = [row.id for row in execute(select(), batch=limit + len(self._quarantine))]
+        ids = [row.id for row in execute(select(), chunk_size=limit + len(self._quarantine))]
         return self._update_each(
-            action, ids, lambda id_: execute(update(leases_sql.ONE_JOB), job_id=id_, batch=1), limit
+            action, ids, lambda id_: execute(update(leases_sql.ONE_JOB), job_id=id_, chunk_size=1), limit
         )
 
     def _update_claims(self, action: str, claims: Sequence[Claim], update: Callable[[Sequence[Claim]], Rows]) -> Rows:

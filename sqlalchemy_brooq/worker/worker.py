@@ -227,7 +227,7 @@ class Worker:
             self._executor.stop_admitting()
             self._dispatcher.stop_claiming()
             self._presence.mark_stopping()
-            self._executor.requeue_waiting()
+            self._executor.release_waiting()
             if self._autostop.time_to_kill() is not None:
                 self._executor.prepare_for_kill()
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
@@ -241,11 +241,11 @@ class Worker:
         shutdown = Shutdown("the worker stopped without waiting for this handler")
         for attempt in self._executor.running():
             is_hung = attempt in self._hung_before_stop
-            if attempt.give_up(AttemptTimeout(HUNG_MESSAGE) if is_hung else shutdown):
+            if attempt.abandon(AttemptTimeout(HUNG_MESSAGE) if is_hung else shutdown):
                 self._abandoned.append(attempt)
                 if not is_hung:
                     self._tracker.reporter.abandoned(attempt.claim, exiting=self._exit_timer is not None)
-            if attempt.given_up:
+            if attempt.is_abandoned:
                 attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
         return bool(self._abandoned)
 
@@ -258,7 +258,7 @@ class Worker:
             if self.abandon():
                 self._settle_abandoned(exiting=self._exit_timer is not None and self._exit_timer.wait_for_cleanup())
             # This includes the handlers that were given up earlier, after a timeout or a lost lease.
-            abandoned = len({attempt for attempt in running if attempt.given_up}.union(self._abandoned))
+            abandoned = len({attempt for attempt in running if attempt.is_abandoned}.union(self._abandoned))
             unwritten = self._flush()
             self._presence.withdraw()
             self._presence.join(WITHDRAW_TIMEOUT)
@@ -302,7 +302,9 @@ class Worker:
 
     def is_hung(self) -> bool:
         """Return whether all slots are occupied by hung handlers whose results will be ignored."""
-        return sum(attempt.hung and attempt.given_up for attempt in self._executor.running()) >= self._config.workers
+        return (
+            sum(attempt.hung and attempt.is_abandoned for attempt in self._executor.running()) >= self._config.workers
+        )
 
     def check_can_recover(self) -> None:
         """Raise `LifecycleError` if the worker cannot work, and is unlikely to recover without a restart."""
@@ -352,14 +354,14 @@ class Worker:
             elif exiting:
                 self._tracker.settle(attempt, RELEASED)
             else:
-                self._dispatcher.abandon([attempt])
+                self._dispatcher.leave_to_reaper([attempt])
 
     def _flush(self) -> int:
         """Wait for the dispatcher to finish, and return the number of outcomes that were not written in time."""
         deadline = time.monotonic() + FLUSH_TIMEOUT
         self._dispatcher.wake()
         while not self._dispatcher.is_finished() and time.monotonic() < deadline:
-            self._executor.requeue_waiting()  # the last claim may return late
+            self._executor.release_waiting()  # the last claim may return late
             time.sleep(FLUSH_POLL_INTERVAL)
         return len(self._tracker)
 

@@ -27,7 +27,7 @@ def test_selection_is_a_snapshot_with_counts(engine: Engine) -> None:
     selection = select_jobs(transactions_on(engine), JobQuery(topics=("t",), states=CLAIMABLE))
     insert_jobs(engine, "pending")
 
-    assert [job_id for batch in selection.ids.batches() for job_id in batch] == sorted(ids)
+    assert [job_id for chunk in selection.ids.chunks() for job_id in chunk] == sorted(ids)
     assert selection.counts == {"pending": 3, "failed": 2}
 
 

@@ -33,7 +33,7 @@ DEAD = JobQuery(states=frozenset({JobState.DEAD}))
 
 @pytest.fixture
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "BATCH_SIZE", 10)
+    monkeypatch.setattr(bulk, "CHUNK_SIZE", 10)
 
 
 @pytest.fixture

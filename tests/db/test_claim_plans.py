@@ -133,9 +133,9 @@ def test_worker_skips_dead_rows_under_snapshot(engine: Engine, analyzed: str) ->
             assert [plan.buffers < 100 for plan in explain_claim(connection, MANY_TOPICS, mode, since)] == [True, True]
             full_search, claim = explain_claim(connection, MANY_TOPICS, mode)
             assert (full_search.buffers > 500, claim.rows, claim.buffers < 20) == (True, 1, True)
-            assert explain(connection, leases_sql.still_held(), renewal, mode).buffers < 200
+            assert explain(connection, leases_sql.still_owned(), renewal, mode).buffers < 200
             plan = explain(connection, leases_sql.renew(), renewal | {"lease": timedelta(hours=1)}, mode)
             assert (plan.rows, plan.scans - {"ModifyTable"}) == (10, {"job_pkey"})
         connection.execute(configure_transaction(idle_timeout="0"))
         for mode in PLAN_CACHE_MODES:
-            assert explain(connection, leases_sql.expired_jobs(), {"batch": 1_000}, mode).scans == {"job_expiring"}
+            assert explain(connection, leases_sql.expired_jobs(), {"chunk_size": 1_000}, mode).scans == {"job_expiring"}

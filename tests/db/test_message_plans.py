@@ -45,7 +45,7 @@ def test_statements_read_few_pages(engine: Engine, analyzed: bool, backlog: bool
         (latest_messages(ids[0], 20), {}),
     ]
     in_the_resolver: list[Any] = [
-        (sql.lock_due(), {"after_id": ids[0], "after_name": "", "batch": BATCH}),
+        (sql.lock_due(), {"after_id": ids[0], "after_name": "", "chunk_size": BATCH}),
         (sql.wake_receivers(), given),
         (sql.mark_resolved(), given),
     ]

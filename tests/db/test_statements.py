@@ -128,7 +128,7 @@ def test_stale_claim_of_same_worker_writes_nothing(engine: Engine, store: JobSto
     assert result.unwritten == [0]
     assert state(engine, job_id) == "processing"
     assert list(store.renew([stale])) == [None]
-    assert list(store.still_held([stale, current])) == [False, True]
+    assert list(store.still_owned([stale, current])) == [False, True]
 
 
 def test_refunded_attempt_gets_new_fence(engine: Engine, store: JobStore) -> None:
@@ -163,7 +163,7 @@ def test_settle_skips_locked_job(engine: Engine, store: JobStore) -> None:
         statuses = store.claim_statuses([claims[1]])
 
     assert result.unwritten == [1]
-    assert statuses[0].held
+    assert statuses[0].is_owned
     assert store.settle_and_claim([Settlement(claims[1], DONE)], None).unwritten == []
     assert store.claim_statuses([claims[1]])[0] == (False, JobState.DONE)
 
@@ -175,7 +175,7 @@ def test_renew_skips_locked_job(engine: Engine, store: JobStore) -> None:
     with engine.begin() as other:
         other.execute(text("UPDATE job SET state = 'canceled' WHERE id = :id"), {"id": claims[0].id})
         renewed = store.renew(claims)
-        held = store.still_held([claims[0]])
+        held = store.still_owned([claims[0]])
 
     assert [until is not None for until in renewed] == [False, True, True]
     assert list(held) == [True]  # the cancel is not committed yet
@@ -187,7 +187,7 @@ def test_expired_lease_is_not_renewed(engine: Engine, store: JobStore) -> None:
     expire_all_leases(engine)
 
     assert list(store.renew(claims)) == [None]
-    assert list(store.still_held(claims)) == [False]
+    assert list(store.still_owned(claims)) == [False]
 
 
 def test_job_is_dead_after_max_requeues(engine: Engine, store: JobStore) -> None:
@@ -351,8 +351,8 @@ def test_other_worker_cannot_modify_claim(engine: Engine, store: JobStore, priva
 
     assert other.settle_and_claim([Settlement(job, SUCCESS)], None).unwritten == [0]
     assert list(other.renew([job])) == [None]
-    assert list(other.still_held([job])) == [False]
-    assert other.claim_statuses([job]) == [ClaimStatus(held=False, state=JobState.PROCESSING)]
+    assert list(other.still_owned([job])) == [False]
+    assert other.claim_statuses([job]) == [ClaimStatus(is_owned=False, state=JobState.PROCESSING)]
     assert other.release([]) == []
     assert job_row(engine, job_id) == before
 
@@ -457,12 +457,12 @@ def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine,
 def test_lease_ending_now_is_not_expired(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, Job("t"))
     parameters = claim_parameters("w1", claim(store))
-    reap_parameters = {"batch": 5, "requeue_topic": [], "requeue_limit": []}
+    reap_parameters = {"chunk_size": 5, "requeue_topic": [], "requeue_limit": []}
 
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET locked_until = now()"))
         assert connection.execute(leases_sql.reap(), reap_parameters).all() == []
-        assert len(connection.execute(leases_sql.still_held(), parameters).all()) == 1
+        assert len(connection.execute(leases_sql.still_owned(), parameters).all()) == 1
         assert len(connection.execute(leases_sql.renew(), {"lease": LEASE, **parameters}).all()) == 1
 
 
@@ -573,7 +573,7 @@ def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqsc
     first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
     expire(engine, third, first, second)
-    reap_parameters = {"batch": 1, "requeue_topic": [], "requeue_limit": []}
+    reap_parameters = {"chunk_size": 1, "requeue_topic": [], "requeue_limit": []}
 
     reaped = [
         seqscan_store._connection.fetch_all(leases_sql.reap(), reap_parameters, timeout=10.0)[0].id for _ in range(3)
@@ -586,7 +586,7 @@ def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
     jobs = _, target, _ = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
     expire(engine, *jobs)
-    reap_parameters = {"job_id": target, "batch": 10, "requeue_topic": [], "requeue_limit": []}
+    reap_parameters = {"job_id": target, "chunk_size": 10, "requeue_topic": [], "requeue_limit": []}
 
     with engine.begin() as connection:
         assert [job.id for job in connection.execute(leases_sql.reap(leases_sql.ONE_JOB), reap_parameters)] == [target]

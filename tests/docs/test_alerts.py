@@ -80,8 +80,7 @@ class ScrapedWorker(RunningWorker):
 
     def scrape_until(self, condition: Callable[[str], bool]) -> dict[str, str]:
         """Return the first scrape whose series, joined into one string, meet *condition*."""
-        found: dict[str, str] = eventually(lambda: (series := self.scrape()) and condition(" ".join(series)) and series)
-        return found
+        return eventually(lambda: series if condition(" ".join(series := self.scrape())) else {})
 
 
 def assert_firing(directory: Path, series: Mapping[str, str], expected: set[str]) -> None:

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.extended
 
 
 @contextmanager
-def lock_held(engine: Engine) -> Iterator[Connection]:
+def lock_owned(engine: Engine) -> Iterator[Connection]:
     with engine.connect() as connection:
         connection.execute(text("SELECT pg_advisory_lock(:key)"), {"key": LOCK_KEY})
         connection.commit()
@@ -43,7 +43,7 @@ def test_only_one_of_concurrent_processes_migrates(empty_engine: Engine, admin: 
         row = admin.execute(sessions, [empty_engine.url.database]).fetchone()
         return row is not None and row["n"] == len(processes)
 
-    with lock_held(empty_engine):
+    with lock_owned(empty_engine):
         processes = [
             subprocess.Popen([sys.executable, "-c", MIGRATE_SCRIPT, url], cwd=ROOT, stdout=subprocess.PIPE, text=True)
             for _ in range(2)

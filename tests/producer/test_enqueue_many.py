@@ -26,7 +26,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.extended
 
 
-@pytest.mark.parametrize("limit", [("MAX_BATCH_JOBS", 10), ("MAX_BATCH_CHARS", 10_000)])
+@pytest.mark.parametrize("limit", [("MAX_CHUNK_JOBS", 10), ("MAX_CHUNK_CHARS", 10_000)])
 def test_jobs_are_freed_after_each_batch(
     session: Session, monkeypatch: pytest.MonkeyPatch, limit: tuple[str, int]
 ) -> None:

@@ -168,7 +168,7 @@ def test_cancel_notifies_lease_holder_on_commit(
     session.commit()
 
     assert notifications() == [f"cancel:{holders[0]}", f"cancel:{longest}"]
-    assert commits[0].holders == set(holders)
+    assert commits[0].owners == set(holders)
 
 
 def test_connection_reports_on_commit(engine: Engine, notifications: Notifications, commits: list[JobChanges]) -> None:

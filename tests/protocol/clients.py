@@ -124,6 +124,6 @@ def lock_rows(blocker: Blocker, connection: Connection, rows: Sequence[Row]) -> 
             assert all(brooq.cancel(connection, id_) for id_ in ids)
             return OpenTransaction(connection, lambda change: CANCELED if change.id in ids else None)
         case Blocker.REAP:
-            jobs = connection.execute(reap(), {"batch": 3, "requeue_topic": [], "requeue_limit": []}).all()
+            jobs = connection.execute(reap(), {"chunk_size": 3, "requeue_topic": [], "requeue_limit": []}).all()
             return OpenTransaction(connection, reaps=frozenset(job.id for job in jobs))
     return OpenTransaction(connection)

@@ -111,7 +111,7 @@ class Harness:
         monkeypatch.setattr(TimeBudget, "spend", lambda *_: None)  # real durations mean nothing on these clocks
         monkeypatch.setattr(search, "COOLDOWN", 0.0)
         monkeypatch.setattr(search, "MAX_RESULT_AGE", ITERATION_SECONDS / 2)  # a claim always follows a search
-        monkeypatch.setattr(dispatcher, "BATCH_DELAY", 0.0)
+        monkeypatch.setattr(dispatcher, "SETTLE_DELAY", 0.0)
         monkeypatch.setattr(keyrotation, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))

@@ -130,7 +130,7 @@ class StoreRules(ClientRules):
 
         result = client.store.renew(claims)
 
-        assert client.store.still_held(claims) == held
+        assert client.store.still_owned(claims) == held
         changes = self.expect(renewal={claim.id for claim, is_due in zip(claims, due, strict=True) if is_due})
         until = {change.id: change.new.locked_until for change in changes[ChangeKind.RENEWAL]}
         assert result == [until[claim.id] if is_due else None for claim, is_due in zip(claims, due, strict=True)]

@@ -114,7 +114,7 @@ class QueueModel(StoreRules):
             return
         self.check_settled(worker, snapshot, {known[key] for key in decided} - unstorable, changes[ChangeKind.END])
         # If a prefetched job is returned, the outcomes are written before the claim, which therefore sees them.
-        settles_first = any(outcome.returned for outcome in decided.values())
+        settles_first = any(outcome.prefetched for outcome in decided.values())
         released = [
             change.new
             for change in changes[ChangeKind.END]

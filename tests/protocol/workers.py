@@ -248,7 +248,7 @@ class SteppedWorker:
         """Shut down as a worker does at the end of the grace period."""
         self.executor.stop_admitting()
         self.real._dispatcher.stop_claiming()
-        self.real._executor.requeue_waiting()
+        self.real._executor.release_waiting()
         self.executor.interrupt()
         for attempt in self.executor.running() if cooperative else ():
             self.run(attempt, Action.RAISE_INTERRUPTION)

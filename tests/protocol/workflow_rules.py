@@ -321,10 +321,10 @@ class WorkflowModel(QueueModel):
         running = worker.executor.running()
         waiting = [attempt for attempt in worker.known().values() if not attempt.outcome and attempt not in running]
         with patch.object(worker.executor.prefetch, "max_wait", 0.0):
-            worker.executor.return_overdue(math.inf)
+            worker.executor.release_overdue(math.inf)
         for attempt in waiting:
             assert attempt.outcome
-            assert replace(attempt.outcome, returned=False) == RELEASED
+            assert replace(attempt.outcome, prefetched=False) == RELEASED
         self.dispatch(index, hint=False)
         self.handle(index, 0, Action.RETURN, None)
         assert set(waiting).isdisjoint(worker.executor.running())

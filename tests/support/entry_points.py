@@ -102,7 +102,7 @@ def session_like(request: pytest.FixtureRequest, engine: Engine) -> Iterator[Any
 @pytest.fixture
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     """Use batches of 200 jobs, which is still enough for COPY."""
-    monkeypatch.setattr(api, "MAX_BATCH_JOBS", 200)
+    monkeypatch.setattr(api, "MAX_CHUNK_JOBS", 200)
 
 
 def invalid_job() -> Job:

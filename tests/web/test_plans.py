@@ -12,7 +12,7 @@ from sqlalchemy import Engine, event
 
 from sqlalchemy_brooq.admin.jobs import JobQuery
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.states import CLAIMABLE, HELD, TERMINAL, JobState
+from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, Backend
 from tests.support.catalogs import run_sql
 from tests.support.incident import insert_child, insert_worker
@@ -33,7 +33,7 @@ QUERIES: Final = {
     "no such topic": JobQuery(topics=("nothing",)),
     "two topics": JobQuery(topics=("history-3", "nothing")),
     "waiting": JobQuery(states=CLAIMABLE),
-    "running": JobQuery(states=HELD),
+    "running": JobQuery(states=LEASED),
     "finished": JobQuery(states=TERMINAL),
     "dead": JobQuery(states=DEAD),
     "dead by topic": JobQuery(states=DEAD, topics=("history-0",)),

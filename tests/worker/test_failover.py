@@ -32,7 +32,7 @@ pytestmark = pytest.mark.slow
 RECOVERY_TIMEOUT = 5.0
 """Seconds after the promotion within which the worker must have recovered."""
 
-HELD = "SELECT count(*) FROM job WHERE topic = 'held' AND state = 'processing'"
+LEASED = "SELECT count(*) FROM job WHERE topic = 'held' AND state = 'processing'"
 DONE = "SELECT count(*) FROM job WHERE state = 'done'"
 UNFINISHED = "SELECT count(*) FROM job WHERE state <> 'done'"
 PROBE = text("INSERT INTO probe (job_id) VALUES (:job_id)")
@@ -236,7 +236,7 @@ def test_replicated_jobs_and_claims_survive_failover(cluster: Cluster, engine: E
     """The original worker settles its running job on the new primary."""
     with FailoverHarness("sync", engine, cluster.url) as harness:
         (running,) = harness.add(brooq.Job("held"))
-        eventually(lambda: count(engine, HELD) == 1)
+        eventually(lambda: count(engine, LEASED) == 1)
         waiting = harness.add(*(brooq.Job("outside", delay="1s") for _ in range(50)))
         cluster.catch_up()
 
@@ -258,7 +258,7 @@ def test_read_only_standby_is_treated_as_outage(
     """The worker connects to the standby as soon as the primary dies, well before the promotion."""
     with FailoverHarness(kind, engine, cluster.any_host_url) as harness:
         (running,) = harness.add(brooq.Job("held"))
-        eventually(lambda: count(engine, HELD) == 1)
+        eventually(lambda: count(engine, LEASED) == 1)
         cluster.catch_up()
 
         cluster.primary.kill()

@@ -9,7 +9,7 @@ from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.services import dispatcher
-from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
+from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
 from tests.support.handlers import outlive_lease
 from tests.support.lost_responses import lose_next_response
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
@@ -46,7 +46,7 @@ def test_rejected_claim_does_not_block_other_jobs(
 
 
 def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
-    add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(MAX_BATCH_SIZE + 1)), brooq.Job("t"))
+    add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(MAX_CHUNK_SIZE + 1)), brooq.Job("t"))
     with engine.begin() as connection:
         connection.execute(text(CONSTRAINT))
     queue = make_queue(engine)
@@ -54,7 +54,7 @@ def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine,
 
     queue.start()
 
-    eventually(lambda: count_by_state(engine) == {"done": 1, "pending": MAX_BATCH_SIZE + 1})
+    eventually(lambda: count_by_state(engine) == {"done": 1, "pending": MAX_CHUNK_SIZE + 1})
 
 
 def test_rejected_requeue_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:

@@ -202,7 +202,7 @@ class Execution:
         if not self._job.has_ended:
             store = partial(internals.store_error, self._task, self._request, error)
             wait([ThreadFuture(store, "celery")], _STORE_TIMEOUT)
-        self._job.give_up(error)
+        self._job.abandon(error)
 
     def _fail(self, error: Exception) -> NoReturn:
         """Report a failure that Celery does not know of. If that fails too, the ``on_failure`` job tries again."""

@@ -15,7 +15,7 @@ from sqlalchemy_brooq.db.sql.common import (
     WORKER,
     AnySelect,
     entering,
-    held,
+    owned,
     skip_locked,
 )
 from sqlalchemy_brooq.db.sql.steps import renewed_attempts
@@ -43,7 +43,7 @@ def requeue_for_next_batch() -> Executable:
 
     Parameters: ``worker``, ``job_id``, ``outcome_claimed_at``, and ``outcome_progress``, which is JSON text or NULL.
     """
-    fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
+    fence = owned(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     ended_at = func.statement_timestamp()  # now() is when the batch began
     return (
         update(JOB)

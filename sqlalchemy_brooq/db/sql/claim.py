@@ -52,17 +52,17 @@ from sqlalchemy_brooq.db.sql.common import (
     exact_interval,
     first_rows,
     has_mark,
-    held,
     in_array,
     is_json,
     is_ready,
     json_object,
     leaving,
-    lock_held,
+    lock_owned,
     needs_hook,
     not_expired,
     not_paused_or_held,
     not_skipped,
+    owned,
     paused_or_held,
     per_row,
     priority_levels,
@@ -76,7 +76,7 @@ from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import ENDED_BY_STEP, PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
 
 DONE_OUTCOME: Final[dict[str, Any]] = {**CLAIM_KEY, "result": Text()}
-"""The columns of an outcome in a batch that has only successes, with nothing but results to write."""
+"""The columns of an outcome in a chunk that has only successes, with nothing but results to write."""
 
 OUTCOME: Final[dict[str, Any]] = {
     **DONE_OUTCOME,
@@ -94,7 +94,7 @@ OUTCOME: Final[dict[str, Any]] = {
 """The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
 
 HOLD_OUTCOME: Final[dict[str, Any]] = {**OUTCOME, "hold": Text()}
-"""The columns of an outcome in a batch with holds. ``hold`` is ``key``, ``topic`` or NULL."""
+"""The columns of an outcome in a chunk with holds. ``hold`` is ``key``, ``topic`` or NULL."""
 
 BRANCH: Final[dict[str, Any]] = {
     "priority": INTEGER_ARRAY,
@@ -131,7 +131,7 @@ CLAIMED: Final = (
 
 
 def settle(*, only_done: bool = False) -> Executable:
-    """Write a batch of outcomes; returns one row: (missing, awaited).
+    """Write a chunk of outcomes; returns one row: (missing, awaited).
 
     ``missing`` has the 1-based positions of the outcomes that were not written. ``awaited`` is true if a blocked job
     watches one of the others, or if its hook is due.
@@ -140,7 +140,7 @@ def settle(*, only_done: bool = False) -> Executable:
     plain successes last, so that these only need entries in the ``id`` and ``claimed_at`` arrays.
 
     Args:
-        only_done: Take only the columns of `DONE_OUTCOME`. Most batches need no more, and this statement is cheaper.
+        only_done: Take only the columns of `DONE_OUTCOME`. Most chunks need no more, and this statement is cheaper.
     """
     summary, _ = _settle_cte(DONE_OUTCOME if only_done else OUTCOME)
     return summary
@@ -161,7 +161,7 @@ def mark_done(*, if_marked: bool = False) -> Executable:
     Args:
         if_marked: Whether to write nothing unless the transaction `has_mark`.
     """
-    fence = held(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
+    fence = owned(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     job = select(JOB.c.id).where(fence, JOB.c.awaited.is_not(true()))
     if if_marked:
         job = job.where(has_mark())
@@ -213,15 +213,15 @@ def settle_and_claim(*, only_done: bool = False) -> Executable:
 
 
 def claim_statuses() -> AnySelect:
-    """Select (n, held, state) of claims, to find out why their outcomes were not written.
+    """Select (n, is_owned, state) of claims, to find out why their outcomes were not written.
 
-    ``held`` is true if the claim still holds its job. Claims whose job was deleted or claimed again are omitted.
+    ``is_owned`` is true if the claim still owns its job. Claims whose job was deleted or claimed again are omitted.
     Parameters: ``worker``, and the arrays ``claim_id`` and ``claim_claimed_at``.
     """
     claim = unnest_params("claim", CLAIM_KEY, numbered=True)
-    is_held = held(claim.c.id, WORKER, claim.c.claimed_at).label("held")
+    is_owned = owned(claim.c.id, WORKER, claim.c.claimed_at).label("is_owned")
     is_same_claim = and_(JOB.c.id == claim.c.id, JOB.c.claimed_at == claim.c.claimed_at)
-    return select(claim.c.n, is_held, JOB.c.state).select_from(claim.join(JOB, is_same_claim))
+    return select(claim.c.n, is_owned, JOB.c.state).select_from(claim.join(JOB, is_same_claim))
 
 
 def candidates(*conditions: ColumnElement[bool]) -> AnySelect:
@@ -323,7 +323,7 @@ def _settle_cte(columns: dict[str, Any]) -> tuple[AnySelect, CTE]:
     """Return the result of `settle`, and the CTE that writes the outcomes."""
     only_done = columns is DONE_OUTCOME
     outcome = select(unnest_params("outcome", columns, numbered=True)).cte("outcome")
-    locked = lock_held(outcome)
+    locked = lock_owned(outcome)
     values = _done_values(locked.c) if only_done else _settle_values(locked.c)
     awaited = JOB.c.awaited if only_done else or_(JOB.c.awaited, needs_hook()).label("awaited")
     write = update_joined(locked).values(values).returning(locked.c.n, awaited)

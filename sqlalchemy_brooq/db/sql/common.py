@@ -121,7 +121,7 @@ _BY: Final = cast(bindparam("by", None, type_=Text()), Text)
 _REASON: Final = cast(bindparam("reason", None, type_=Text()), Text)
 
 
-def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
+def owned(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
     """Return the fence, which matches a job only while the given claim still holds it.
 
     It includes ``claimed_at`` because a worker may lose its lease and claim the same job again; the outcome of the
@@ -130,11 +130,11 @@ def held(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
     return and_(JOB.c.id == job_id, processing(), JOB.c.locked_by == worker, JOB.c.claimed_at == claimed_at)
 
 
-def lock_held(claims: FromClause, *conditions: ColumnElement[bool]) -> CTE:
+def lock_owned(claims: FromClause, *conditions: ColumnElement[bool]) -> CTE:
     """Return the rows of *claims* whose jobs ``worker`` holds, and lock those jobs. Locked jobs are skipped."""
     row = (
         select(JOB.c.id)
-        .where(held(claims.c.id, WORKER, claims.c.claimed_at), *conditions)
+        .where(owned(claims.c.id, WORKER, claims.c.claimed_at), *conditions)
         .with_for_update(skip_locked=True, key_share=True)
         .lateral("row")
     )
@@ -372,7 +372,7 @@ def among(value: ColumnElement[Any], rows: AnySelect) -> ColumnElement[bool]:
 
 JOB_IDS: Final = select(unnest_params("job", {"id": UUID_ARRAY}).c.id)
 """Selects the elements of the array parameter ``job_id``."""
-IN_BATCH: Final = in_array(JOB.c.id, JOB_IDS)
+IN_CHUNK: Final = in_array(JOB.c.id, JOB_IDS)
 
 
 def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:

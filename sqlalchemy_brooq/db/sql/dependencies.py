@@ -32,7 +32,7 @@ from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause, Ins
 from sqlalchemy.types import Boolean, Integer, Interval, Text, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
-    IN_BATCH,
+    IN_CHUNK,
     JOB_ID,
     JOB_IDS,
     TIMESTAMP,
@@ -64,7 +64,7 @@ COPIES: Final = select(unnest_params("copy", {"job_id": UUID_ARRAY, "id": UUID_A
 
 _EDGE: Final = DEPENDENCY.c
 _BY_PARENT: Final = _EDGE.job_id != _EDGE.parent_id  # always true, but the index on parent_id requires it
-_BATCH: Final = bindparam("batch", type_=Integer)
+_CHUNK_SIZE: Final = bindparam("chunk_size", type_=Integer)
 _AFTER_PARENT: Final = bindparam("after_parent", type_=Uuid)
 _DONE: Final = state_literal(JobState.DONE)
 _MICROSECOND: Final = literal_column("interval '1 microsecond'", Interval())
@@ -90,7 +90,7 @@ _ENDED_PARENTS: Final = select(JOB.c.id).where(JOB.c.awaited, in_states(TERMINAL
 @cache
 def keep_parents() -> Executable:
     """Select the IDs in the array ``job_id`` that exist. The lock stops retention, but neither claims nor outcomes."""
-    return select(JOB.c.id).where(IN_BATCH).with_for_update(read=True, key_share=True)
+    return select(JOB.c.id).where(IN_CHUNK).with_for_update(read=True, key_share=True)
 
 
 def edge_parameters(edges: Iterable[Sequence[Any]]) -> dict[str, Any]:
@@ -181,20 +181,20 @@ def probe(*hook_conditions: ColumnElement[bool]) -> AnySelect:
 
 @cache
 def ended_parents() -> Executable:
-    """Select the IDs of up to ``batch`` awaited jobs that have ended, starting at ``after_parent``."""
-    return _ENDED_PARENTS.where(JOB.c.id >= _AFTER_PARENT).limit(_BATCH)
+    """Select the IDs of up to ``chunk_size`` awaited jobs that have ended, starting at ``after_parent``."""
+    return _ENDED_PARENTS.where(JOB.c.id >= _AFTER_PARENT).limit(_CHUNK_SIZE)
 
 
 @cache
 def watched_parents() -> Executable:
-    """Select (id, awaited) of the parents above ``after_parent`` that the next ``batch`` blocked jobs watch."""
+    """Select (id, awaited) of the parents above ``after_parent`` that the next ``chunk_size`` blocked jobs watch."""
     watched = select(JOB.c.waits_for.label("id"), job_column("awaited", JOB.c.waits_for).label("awaited"))
-    return watched.where(blocked(), JOB.c.waits_for > _AFTER_PARENT).order_by(JOB.c.waits_for).limit(_BATCH)
+    return watched.where(blocked(), JOB.c.waits_for > _AFTER_PARENT).order_by(JOB.c.waits_for).limit(_CHUNK_SIZE)
 
 
 @cache
 def lock_children() -> Executable:
-    """Lock up to ``batch`` jobs that watch one of the sorted array ``parent_id``; returns (waits_for, id) in order.
+    """Lock up to ``chunk_size`` jobs that watch a job in the sorted array ``parent_id``; returns (waits_for, id).
 
     The array ``parent_after_id`` has, for each parent, the ID after which to start.
     """
@@ -207,7 +207,7 @@ def lock_children() -> Executable:
         .with_for_update(skip_locked=True, key_share=True)
         .lateral("child")
     )
-    return select(child).select_from(parent.join(child, true())).limit(_BATCH)
+    return select(child).select_from(parent.join(child, true())).limit(_CHUNK_SIZE)
 
 
 @cache
@@ -240,7 +240,7 @@ def move_behind_parents() -> Executable:
     )
     latest = parents_of().with_only_columns(func.max(created_at.scalar_subquery())).order_by(None).correlate(JOB)
     place = func.greatest(JOB.c.created_at, latest.scalar_subquery() + _MICROSECOND)
-    moved = update_keeping_timestamp(skip_locked(IN_BATCH, blocked().is_(true())))
+    moved = update_keeping_timestamp(skip_locked(IN_CHUNK, blocked().is_(true())))
     return moved.values(created_at=per_row(place), waits_for=UNRESOLVED).returning(JOB.c.topic)
 
 
@@ -252,7 +252,7 @@ def next_parents() -> Executable:
     """
     remaining = select(_EDGE.parent_id).where(_EDGE.job_id == JOB.c.id, _EDGE.parent_id <= JOB.c.waits_for)
     parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, UNFINISHED)).order_by(_EDGE.parent_id.desc()))
-    jobs = select(JOB.c.id, parent_id.label("parent_id")).where(IN_BATCH).cte("jobs").prefix_with("MATERIALIZED")
+    jobs = select(JOB.c.id, parent_id.label("parent_id")).where(IN_CHUNK).cte("jobs").prefix_with("MATERIALIZED")
     unsuccessful = _first(parents_of(jobs.c.id).where(_PARENT_STATE.is_distinct_from(_DONE))).is_not(None)
     return select(jobs, case((jobs.c.parent_id.is_(None), unsuccessful)).label("has_unsuccessful_parent"))
 
@@ -280,7 +280,7 @@ def failed_children() -> Executable:
 @cache
 def examine_again() -> Executable:
     """Make the resolver start over with the jobs in the array ``job_id``."""
-    return update_keeping_timestamp(IN_BATCH).values(waits_for=UNRESOLVED)
+    return update_keeping_timestamp(IN_CHUNK).values(waits_for=UNRESOLVED)
 
 
 @cache
@@ -289,7 +289,7 @@ def flag_parents() -> Executable:
 
     One that has ended meanwhile is skipped, because another resolver may be about to clear its flag.
     """
-    unfinished = skip_locked(IN_BATCH, ~in_states(TERMINAL))
+    unfinished = skip_locked(IN_CHUNK, ~in_states(TERMINAL))
     return update_keeping_timestamp(unfinished).values(awaited=true()).returning(JOB.c.id, JOB.c.topic)
 
 
@@ -307,14 +307,14 @@ def cancel_children() -> Executable:
 
     They keep ``waits_for``, which shows a replay that they were never released.
     """
-    canceled = cancel_where(IN_BATCH).values(last_error=FAILURE_PREFIX + failure())
+    canceled = cancel_where(IN_CHUNK).values(last_error=FAILURE_PREFIX + failure())
     return canceled.returning(*JOB.c["id", "topic", "attempts", "last_error"])
 
 
 @cache
-def release_children() -> Executable:
+def unblock_children() -> Executable:
     """Make the jobs in the array ``job_id`` ready; returns their topics."""
-    released = update(JOB).where(IN_BATCH)
+    released = update(JOB).where(IN_CHUNK)
     return released.values(waits_for=null(), available_at=func.now(), updated_at=func.now()).returning(JOB.c.topic)
 
 
@@ -336,7 +336,7 @@ def lock_originals() -> Executable:
 
     Those that have a replay are left out, so that transactions which only find it do not wait for each other.
     """
-    originals = select(JOB.c.id, JOB.c.waits_for).where(IN_BATCH, in_states(TERMINAL).is_(true()))
+    originals = select(JOB.c.id, JOB.c.waits_for).where(IN_CHUNK, in_states(TERMINAL).is_(true()))
     originals = originals.where(_replay_id(JOB).is_(None))
     return originals.order_by(JOB.c.id).with_for_update(key_share=True)
 

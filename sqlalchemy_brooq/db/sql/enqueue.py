@@ -129,7 +129,7 @@ def find_starved_job() -> Executable:
 
 
 @cache
-def release_debounce_key(*, unless_paused: bool) -> Executable:
+def clear_debounce_key(*, unless_paused: bool) -> Executable:
     """Remove the debounce key from the job ``job_id``, so that the next producer creates another job."""
     statement = update_keeping_timestamp(JOB.c.id == JOB_ID).values(debounce_key=sa.null()).returning(JOB.c.id)
     return statement.where(not_paused(JOB.c.topic)) if unless_paused else statement

@@ -30,7 +30,7 @@ from sqlalchemy_brooq.db.sql.common import (
     unnest_params,
 )
 from sqlalchemy_brooq.models import HOLD, JOB, KEY
-from sqlalchemy_brooq.states import HELD, PRIORITIES, TERMINAL
+from sqlalchemy_brooq.states import LEASED, PRIORITIES, TERMINAL
 
 NO_KEY: Final = literal_column("0::bigint", BigInteger())
 """Stands for the hash of the jobs without a key, which count as one group."""
@@ -74,7 +74,7 @@ def spend_key_tokens() -> Executable:
 
 @cache
 def delete_ended() -> AnySelect:
-    """Delete up to ``batch`` rows of each table that ended over a second ago; returns the larger count.
+    """Delete up to ``chunk_size`` rows of each table that ended over a second ago; returns the larger count.
 
     By then the token bucket of a key is full, as if it had no row.
     """
@@ -82,7 +82,7 @@ def delete_ended() -> AnySelect:
     for table, ends_at in ((HOLD, HOLD.c.held_until), (KEY, KEY.c.free_at)):
         position: ColumnElement[Any] = literal_column("ctid")
         ended = select(position).select_from(table).where(ends_at < func.now() - SECOND)
-        locked = ended.limit(bindparam("batch", type_=Integer)).with_for_update(skip_locked=True).cte()
+        locked = ended.limit(bindparam("chunk_size", type_=Integer)).with_for_update(skip_locked=True).cte()
         deleted = delete(table).where(in_array(position, select(locked))).returning(table.c.topic).cte()
         counts.append(select(func.count()).select_from(deleted).scalar_subquery())
     return select(func.greatest(*counts))
@@ -169,7 +169,7 @@ def held_keys(topic: str, limit: int) -> AnySelect:
     holds = select(KEY.c.key_hash, until).where(KEY.c.topic == topic, _HOLDS_KEY).group_by(KEY.c.key_hash)
     hold = holds.order_by(until.desc()).limit(limit).subquery("hold")
     # The predicate of the job_key_order index.
-    is_indexed = ~in_states(HELD | TERMINAL), JOB.c.priority <= literal_column(str(PRIORITIES[-1]))
+    is_indexed = ~in_states(LEASED | TERMINAL), JOB.c.priority <= literal_column(str(PRIORITIES[-1]))
     jobs = select(JOB.c.id, JOB.c.concurrency_key).where(
         JOB.c.topic == topic, hash_key(JOB.c.concurrency_key) == hold.c.key_hash, *is_indexed
     )

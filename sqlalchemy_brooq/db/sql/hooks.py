@@ -10,7 +10,7 @@ from sqlalchemy.sql.expression import Executable
 from sqlalchemy.types import Integer, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
-    IN_BATCH,
+    IN_CHUNK,
     UUID_ARRAY,
     json_object,
     materialized,
@@ -26,9 +26,9 @@ from sqlalchemy_brooq.states import HOOK_FOR, INHERITED_META
 
 @cache
 def failed_jobs() -> Executable:
-    """Select the IDs above ``after_id`` of up to ``batch`` jobs whose hook is due, in order."""
+    """Select the IDs above ``after_id`` of up to ``chunk_size`` jobs whose hook is due, in order."""
     due = select(JOB.c.id).where(needs_hook(), JOB.c.id > bindparam("after_id", type_=Uuid))
-    return due.order_by(JOB.c.id).limit(bindparam("batch", type_=Integer))
+    return due.order_by(JOB.c.id).limit(bindparam("chunk_size", type_=Integer))
 
 
 @cache
@@ -38,7 +38,7 @@ def assign_hooks() -> Executable:
     Returns (id, hook_id) of each.
     """
     given = select(unnest_params("job", {"id": UUID_ARRAY, "hook_id": UUID_ARRAY})).cte("given")
-    is_due = skip_locked(IN_BATCH, needs_hook().is_(true()))  # IS TRUE: by ID
+    is_due = skip_locked(IN_CHUNK, needs_hook().is_(true()))  # IS TRUE: by ID
     assigned = update_joined(given).where(is_due).values(hook_id=given.c.hook_id, updated_at=JOB.c.updated_at)
     return assigned.returning(JOB.c.id, JOB.c.hook_id)
 
@@ -57,6 +57,6 @@ def insert_hooks() -> Executable:
         "payload": JOB.c.payload,
         "meta": func.jsonb_strip_nulls(meta),
     }
-    rows = materialized(select(*values.values()).where(IN_BATCH))
+    rows = materialized(select(*values.values()).where(IN_CHUNK))
     hooks = insert(JOB).from_select(list(values), rows, include_defaults=False)
     return with_new_edges(hooks.returning(JOB.c.id, JOB.c.topic))

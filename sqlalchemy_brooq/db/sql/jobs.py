@@ -14,7 +14,7 @@ from sqlalchemy.types import Double, Text
 
 from sqlalchemy_brooq.db.sql.batches import IS_CURSOR
 from sqlalchemy_brooq.db.sql.common import (
-    IN_BATCH,
+    IN_CHUNK,
     NOW,
     TIMESTAMP,
     UUID_ARRAY,
@@ -47,8 +47,8 @@ from sqlalchemy_brooq.states import (
     CANCEL_ATTRIBUTION,
     CANCELABLE,
     CLAIMABLE,
-    HELD,
     HOOK_FOR,
+    LEASED,
     REPLAY_ATTRIBUTION,
     TERMINAL,
     JobState,
@@ -121,7 +121,7 @@ def match_states(states: frozenset[JobState], if_finished: Conditions) -> Condit
         return []
     # One alternative per partial index, so that the planner can combine the indexes.
     is_leased = JOB.c.locked_until.is_not(None)
-    groups: dict[frozenset[JobState], Conditions] = {CLAIMABLE: [], HELD: [is_leased], TERMINAL: if_finished}
+    groups: dict[frozenset[JobState], Conditions] = {CLAIMABLE: [], LEASED: [is_leased], TERMINAL: if_finished}
     return [or_(*(and_(in_states(states & group), *extra) for group, extra in groups.items() if states & group))]
 
 
@@ -336,13 +336,13 @@ def is_suspended() -> ColumnElement[bool]:
     return or_(JOB.c.waits_for.is_not(None), JOB.c.receiving.is_not(None), is_sleeping())
 
 
-def retry_batch(states: Iterable[JobState]) -> Executable:
+def retry_chunk(states: Iterable[JobState]) -> Executable:
     """Make the unlocked jobs in the array ``job_id`` ready that are in *states* and only wait for their time.
 
     Returns (id, topic) of each.
     """
     is_delayed = and_(in_states(CLAIMABLE & frozenset(states)), JOB.c.available_at > func.now())
-    jobs = skip_locked(IN_BATCH, is_delayed.is_(true()), ~is_suspended())  # IS TRUE: by ID, not via a partial index
+    jobs = skip_locked(IN_CHUNK, is_delayed.is_(true()), ~is_suspended())  # IS TRUE: by ID, not via a partial index
     return update_keeping_timestamp(jobs).values(available_at=func.now()).returning(JOB.c.id, JOB.c.topic)
 
 
@@ -350,16 +350,16 @@ def retry_batch(states: Iterable[JobState]) -> Executable:
 def retry_statuses() -> AnySelect:
     """Select (id, state, is_due, is_suspended) of the jobs in the array ``job_id``."""
     is_due = (JOB.c.available_at <= func.now()).label("is_due")
-    return select(JOB.c.id, JOB.c.state, is_due, is_suspended().label("is_suspended")).where(IN_BATCH)
+    return select(JOB.c.id, JOB.c.state, is_due, is_suspended().label("is_suspended")).where(IN_CHUNK)
 
 
-def cancel_batch(states: Iterable[JobState]) -> Executable:
+def cancel_chunk(states: Iterable[JobState]) -> Executable:
     """Cancel the jobs in the array ``job_id`` that are in *states* and not locked.
 
     Returns (id, locked_by, starts_hook) of each. The other parameters are ``by`` and ``reason``.
     """
     is_cancelable = in_states(CANCELABLE & frozenset(states)).is_(true())  # IS TRUE: by ID, not via a partial index
-    canceled = cancel_attributed(skip_locked(IN_BATCH, is_cancelable))
+    canceled = cancel_attributed(skip_locked(IN_CHUNK, is_cancelable))
     return canceled.returning(JOB.c.id, JOB.c.locked_by, has_unused_hook().label("starts_hook"))
 
 
@@ -373,7 +373,7 @@ def job_statuses() -> AnySelect:
     has_key = holder.c.topic == JOB.c.topic, holder.c.unique_key == JOB.c.unique_key, holds_unique_key(holder)
     holder_id = select(holder.c.id).where(*has_key).limit(literal_column("1")).scalar_subquery().label("holder_id")
     obstacles = REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"), failure().label("failure"), holder_id
-    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, REPLAY, IS_REPLAY).where(IN_BATCH)
+    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, REPLAY, IS_REPLAY).where(IN_CHUNK)
 
 
 def is_worker_gone(job_id: UUID) -> AnySelect:

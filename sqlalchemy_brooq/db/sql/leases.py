@@ -28,7 +28,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_array,
     leased,
     leaving,
-    lock_held,
+    lock_owned,
     per_row,
     skip_locked,
     unnest_params,
@@ -55,7 +55,7 @@ def renew() -> Executable:
     Rows locked by another transaction are skipped. Parameters: ``worker``, ``lease``, and the arrays ``claim_id`` and
     ``claim_claimed_at``, sorted by ID.
     """
-    locked = lock_held(unnest_params("claim", CLAIM_KEY, numbered=True), _unexpired())
+    locked = lock_owned(unnest_params("claim", CLAIM_KEY, numbered=True), _unexpired())
     renewal = update_joined(locked).values(locked_until=func.now() + exact_interval(LEASE), updated_at=func.now())
     return renewal.returning(locked.c.n, JOB.c.locked_until)
 
@@ -65,19 +65,21 @@ def write_progress() -> Executable:
 
     Parameters: ``worker``, the arrays of `renew`, and ``claim_progress``, an array of JSON text.
     """
-    locked = lock_held(unnest_params("claim", {**CLAIM_KEY, "progress": Text()}, numbered=True))
+    locked = lock_owned(unnest_params("claim", {**CLAIM_KEY, "progress": Text()}, numbered=True))
     # updated_at is indexed. If it stays the same, PostgreSQL can update the row without touching any index.
     values = {"progress": cast(locked.c.progress, JSONB), "updated_at": JOB.c.updated_at}
     return update_joined(locked).values(values).returning(locked.c.n)
 
 
-def still_held() -> AnySelect:
+def still_owned() -> AnySelect:
     """Select the positions of the claims that still hold an unexpired lease, without locking.
 
     This distinguishes rows that `renew` skipped from lost leases. Parameters: those of `renew`, except ``lease``.
     """
     statuses = claim_statuses()
-    return statuses.with_only_columns(statuses.selected_columns.n).where(statuses.selected_columns.held, _unexpired())
+    return statuses.with_only_columns(statuses.selected_columns.n).where(
+        statuses.selected_columns.is_owned, _unexpired()
+    )
 
 
 def release() -> Executable:
@@ -91,7 +93,7 @@ def release() -> Executable:
     is_known = exists().where(known.c.id == JOB.c.id, known.c.claimed_at == JOB.c.claimed_at)
     return (
         update(JOB)
-        .where(skip_locked(_holds_lease(), JOB.c.locked_by == WORKER, ~is_known, name="orphaned"))
+        .where(skip_locked(_has_lease(), JOB.c.locked_by == WORKER, ~is_known, name="orphaned"))
         .values(
             state=entering(Event.REQUEUED),
             attempts=func.greatest(JOB.c.attempts - 1, 0),
@@ -106,15 +108,15 @@ def release() -> Executable:
 def expire_leases() -> Executable:
     """End the leases of the workers in the array ``workers`` now; returns the ID of each job."""
     is_theirs = JOB.c.locked_by == any_(bindparam("workers", type_=TEXT_ARRAY))
-    jobs = update(JOB).where(skip_locked(_holds_lease(), is_theirs))
+    jobs = update(JOB).where(skip_locked(_has_lease(), is_theirs))
     return jobs.values(locked_until=func.now(), updated_at=func.now()).returning(JOB.c.id)
 
 
 @cache
 def reap(*conditions: ColumnElement[bool]) -> Executable:
-    """Requeue up to ``batch`` jobs whose lease has expired and that meet *conditions*.
+    """Requeue up to ``chunk_size`` jobs whose lease has expired and that meet *conditions*.
 
-    Returns the columns `REAPED` and ``held_by``, the worker whose lease it was.
+    Returns the columns `REAPED` and ``owner``, the worker whose lease it was.
 
     The arrays ``requeue_topic`` and ``requeue_limit`` hold the ``max_requeues`` of each topic. A job that has reached
     its limit becomes dead instead, with the error "lease expired N times".
@@ -124,30 +126,30 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
     and then for the maximum.
     """
     jobs = expired_leases(*conditions).cte("expired")
-    return update_joined(jobs).values(_reap_values(jobs.c.poisoned, jobs.c.delay)).returning(*REAPED, jobs.c.held_by)
+    return update_joined(jobs).values(_reap_values(jobs.c.poisoned, jobs.c.delay)).returning(*REAPED, jobs.c.owner)
 
 
 def expired_leases(*conditions: ColumnElement[bool]) -> AnySelect:
-    """Select and lock the jobs to reap: (id, poisoned, held_by, delay). A poisoned job is at its ``max_requeues``."""
+    """Select and lock the jobs to reap: (id, poisoned, owner, delay). A poisoned job is at its ``max_requeues``."""
     limits = unnest_params("requeue", {"topic": Text(), "limit": Integer()})
     limit = select(func.min(limits.c.limit)).where(limits.c.topic == JOB.c.topic).scalar_subquery()
     poisoned = (JOB.c.requeues >= limit).is_(true()).label("poisoned")
     return (
-        select(JOB.c.id, poisoned, JOB.c.locked_by.label("held_by"), _requeue_delay().label("delay"))
+        select(JOB.c.id, poisoned, JOB.c.locked_by.label("owner"), _requeue_delay().label("delay"))
         .where(leased(), JOB.c.locked_until < func.now(), *conditions)
         .order_by(JOB.c.locked_until, JOB.c.id)
-        .limit(bindparam("batch", type_=Integer))
+        .limit(bindparam("chunk_size", type_=Integer))
         .with_for_update(skip_locked=True, key_share=True)
     )
 
 
 def expired_jobs(*conditions: ColumnElement[bool]) -> AnySelect:
-    """Select and lock the IDs of up to ``batch`` waiting jobs that are past ``expires_at`` and meet *conditions*."""
+    """Select and lock the IDs of up to ``chunk_size`` expired jobs that are waiting and meet *conditions*."""
     return (
         select(JOB.c.id)
         .where(leaving(Event.CLAIMED), JOB.c.expires_at <= func.now(), *conditions)
         .order_by(JOB.c.expires_at)
-        .limit(bindparam("batch", type_=Integer))
+        .limit(bindparam("chunk_size", type_=Integer))
         .with_for_update(skip_locked=True, key_share=True)
     )
 
@@ -160,7 +162,7 @@ def cancel_expired(*conditions: ColumnElement[bool]) -> Executable:
     return cancel.values(last_error=JOB_EXPIRED.error).returning(*REAPED)
 
 
-def _holds_lease() -> ColumnElement[bool]:
+def _has_lease() -> ColumnElement[bool]:
     return leased() & (JOB.c.locked_until >= func.now())
 
 
@@ -184,7 +186,7 @@ def _requeue_delay() -> ColumnElement[float]:
 
 def _reap_values(poisoned: ColumnElement[bool], delay: ColumnElement[float]) -> dict[str, Any]:
     """Return the values to write for an expired lease: a requeue, or a failure if *poisoned*."""
-    # Plain SQL may have set requeues to the maximum integer; an overflow would fail the whole batch.
+    # Plain SQL may have set requeues to the maximum integer; an overflow would fail the whole chunk.
     error = func.concat("lease expired ", cast(JOB.c.requeues, BigInteger) + 1, " times")
     due = func.greatest(func.now() + delay * SECOND, JOB.c.available_at)  # an extension may have stored a retry
     return {

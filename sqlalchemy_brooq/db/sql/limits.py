@@ -31,7 +31,6 @@ from sqlalchemy_brooq.db.sql.common import (
     configure_transaction,
     elapsed_seconds,
     first_rows,
-    held,
     in_states,
     is_ready,
     leased,
@@ -39,6 +38,7 @@ from sqlalchemy_brooq.db.sql.common import (
     not_expired,
     not_paused_or_held,
     not_skipped,
+    owned,
     priority_levels,
     to_seconds,
     unnest_params,
@@ -269,7 +269,7 @@ def claim_selected(*, by_key: bool = False) -> Executable:
 def read_claimed() -> AnySelect:
     """Select the `CLAIMED` columns of the claims that still hold their jobs. Parameters: as for `claim_statuses`."""
     claim = unnest_params("claim", CLAIM_KEY)
-    job = select(*CLAIMED).where(held(claim.c.id, WORKER, claim.c.claimed_at)).limit(_ONE).lateral("claimed")
+    job = select(*CLAIMED).where(owned(claim.c.id, WORKER, claim.c.claimed_at)).limit(_ONE).lateral("claimed")
     return select(job).join_from(claim, job, true()).order_by(*execution_order(job))
 
 

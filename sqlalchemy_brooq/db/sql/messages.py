@@ -39,7 +39,7 @@ from sqlalchemy_brooq.db.sql.common import (
     state_literal,
     unnest_params,
 )
-from sqlalchemy_brooq.db.sql.steps import handled_mark, while_held
+from sqlalchemy_brooq.db.sql.steps import handled_mark, while_owned
 from sqlalchemy_brooq.models import JOB, MESSAGE, WAIT
 from sqlalchemy_brooq.states import TERMINAL, UNSUCCESSFUL, JobState
 
@@ -133,9 +133,9 @@ def adopt_inherited() -> Executable:
 def save_wait() -> Executable:
     """Record that a job waits ``seconds`` for ``message``, unless it already does; returns (time_left, now).
 
-    The other parameters are those of `while_held`.
+    The other parameters are those of `while_owned`.
     """
-    row = while_held(_NAME, func.now() + bindparam("seconds", type_=Double) * SECOND)
+    row = while_owned(_NAME, func.now() + bindparam("seconds", type_=Double) * SECOND)
     wait = insert(WAIT).from_select(["job_id", "name", "expires_at"], row)
     wait = wait.on_conflict_do_update(index_elements=["job_id", "name"], set_={"expires_at": WAIT.c.expires_at})
     saved = wait.returning(WAIT.c.expires_at).cte("saved")
@@ -145,9 +145,9 @@ def save_wait() -> Executable:
 def save_timeout() -> Executable:
     """Record that the wait for ``message`` has timed out, unless it was sent; returns its row as `load_messages` does.
 
-    It waits for a sender's open transaction. The other parameters are those of `while_held`.
+    It waits for a sender's open transaction. The other parameters are those of `while_owned`.
     """
-    row = while_held(_NAME, handled_mark(is_handled=False).label("value"), true(), true())
+    row = while_owned(_NAME, handled_mark(is_handled=False).label("value"), true(), true())
     timeout = insert(MESSAGE).from_select(["job_id", "name", "value", "timed_out", "resolved"], row)
     timeout = timeout.on_conflict_do_update(index_elements=_KEY, set_={"resolved": true()})
     return timeout.returning(MESSAGE.c.name, cast(MESSAGE.c.value, Text).label("value"), MESSAGE.c.timed_out)
@@ -163,12 +163,12 @@ def has_due_messages() -> ColumnElement[bool]:
 
 @cache
 def lock_due() -> Executable:
-    """Lock up to ``batch`` due messages after ``after_name`` and ``after_id``; returns (job_id, name, is_late).
+    """Lock up to ``chunk_size`` due messages after ``after_name`` and ``after_id``; returns (job_id, name, is_late).
 
     A message is late if its job has become dead or canceled.
     """
     after = tuple_(bindparam("after_name", type_=Text), bindparam("after_id", type_=Uuid))
-    following = _due().where(tuple_(*_DUE_ORDER) > after).limit(bindparam("batch", type_=Integer))
+    following = _due().where(tuple_(*_DUE_ORDER) > after).limit(bindparam("chunk_size", type_=Integer))
     is_late = job_column("state", MESSAGE.c.job_id).in_([state_literal(state) for state in sorted(UNSUCCESSFUL)])
     return following.add_columns(is_late.label("is_late")).with_for_update(skip_locked=True, key_share=True)
 

@@ -79,7 +79,7 @@ def has_replay() -> ColumnElement[bool]:
 
 
 @cache
-def replay_batch() -> Executable:
+def replay_chunk() -> Executable:
     """Insert the `COPIES` of finished jobs, with their parents, steps and messages; returns (id, topic, waits_for).
 
     Jobs are skipped if they have a replay, a cleared payload or a failed parent, or if an unfinished job holds their

@@ -12,7 +12,7 @@ from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Integer, Interval, Uuid
 
 from sqlalchemy_brooq.db.sql.common import (
-    IN_BATCH,
+    IN_CHUNK,
     TIMESTAMP,
     AnySelect,
     clamp_timestamp,
@@ -27,25 +27,25 @@ from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
 START_CURSOR: Final[Mapping[str, Any]] = {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": MIN_ID}
-"""The cursor parameters of the first batch."""
+"""The cursor parameters of the first chunk."""
 OWNED_TABLES: Final = (DEPENDENCY, STEP, MESSAGE, WAIT)
 """The tables whose rows belong to the job ``job_id``."""
-_BATCH: Final = bindparam("batch", type_=Integer)
+_CHUNK_SIZE: Final = bindparam("chunk_size", type_=Integer)
 _FINISHED_AT: Final = clamp_timestamp(JOB.c.updated_at).label("updated_at")
 _UUID_PATTERN: Final = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 
 
 def candidates(states: Iterable[JobState]) -> AnySelect:
-    """Select and lock (id, updated_at) of the oldest ``batch`` unlocked jobs in *states* that are older than ``ttl``.
+    """Select and lock (id, updated_at) of the oldest ``chunk_size`` unlocked jobs in *states* older than ``ttl``.
 
-    The parameters ``after_at`` and ``after_id`` are the ``updated_at`` and ``id`` of the previous batch's last row.
+    The parameters ``after_at`` and ``after_id`` are the ``updated_at`` and ``id`` of the previous chunk's last row.
     """
     after = tuple_(bindparam("after_at", type_=TIMESTAMP), bindparam("after_id", type_=Uuid))
     return (
         select(JOB.c.id, _FINISHED_AT)
         .where(_due(states), tuple_(JOB.c.updated_at, JOB.c.id) > after)
         .order_by(JOB.c.updated_at, JOB.c.id)
-        .limit(_BATCH)
+        .limit(_CHUNK_SIZE)
         .with_for_update(skip_locked=True)
     )
 
@@ -53,7 +53,7 @@ def candidates(states: Iterable[JobState]) -> AnySelect:
 def candidates_among_children(states: Iterable[JobState]) -> AnySelect:
     """Like `candidates` without a cursor, for the children of the jobs in the array ``job_id``; selects their IDs."""
     children = select(JOB.c.id).where(in_array(JOB.c.id, child_ids()), _due(states).is_(true()))  # IS TRUE: by ID
-    return children.limit(_BATCH).with_for_update(skip_locked=True)
+    return children.limit(_CHUNK_SIZE).with_for_update(skip_locked=True)
 
 
 @cache
@@ -62,7 +62,7 @@ def purge() -> Executable:
 
     It checks for children again, because one may have been committed between that query's snapshot and its lock.
     """
-    return delete_jobs(IN_BATCH, ~is_needed())
+    return delete_jobs(IN_CHUNK, ~is_needed())
 
 
 def delete_jobs(*conditions: ColumnElement[bool]) -> Executable:
@@ -74,15 +74,15 @@ def delete_jobs(*conditions: ColumnElement[bool]) -> Executable:
 
 @cache
 def sweep(table: Table) -> Executable:
-    """Delete the orphans among the ``batch`` rows of *table* that follow ``after_id``.
+    """Delete the orphans among the ``chunk_size`` rows of *table* that follow ``after_id``.
 
     Returns the last ``job_id``, or no row if the table ended before.
     """
     following = select(table.c.job_id).where(table.c.job_id > bindparam("after_id", type_=Uuid))
-    page = following.order_by(table.c.job_id).limit(_BATCH).cte("page")
+    page = following.order_by(table.c.job_id).limit(_CHUNK_SIZE).cte("page")
     orphans = select(page).where(job_column("id", page.c.job_id).is_(None))
     swept = delete(table).where(in_array(table.c.job_id, orphans)).cte("swept")
-    return select(page).offset(_BATCH - 1).add_cte(swept)
+    return select(page).offset(_CHUNK_SIZE - 1).add_cte(swept)
 
 
 def check_constraints_immediately() -> Executable:

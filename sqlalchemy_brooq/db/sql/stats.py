@@ -36,7 +36,7 @@ from sqlalchemy_brooq.db.sql.jobs import error_group, error_type, match_ids, mat
 from sqlalchemy_brooq.db.sql.replays import has_replay
 from sqlalchemy_brooq.db.sql.workers import served_topics, worker_gone
 from sqlalchemy_brooq.models import JOB, PAUSE
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, HELD, PRIORITIES, TERMINAL, JobState
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, PRIORITIES, TERMINAL, JobState
 
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
@@ -168,7 +168,7 @@ def running_by_worker(topic: str, key: str | None) -> AnySelect:
 def often_requeued(times: int, limit: int) -> AnySelect:
     """Select the unfinished jobs that were requeued most, and at least *times*: (id, topic, requeues, total)."""
     jobs = select(*JOB.c["id", "topic", "requeues"], func.count().over().label("total"))
-    jobs = jobs.where(*match_states(CLAIMABLE | HELD, ()), JOB.c.requeues >= times)
+    jobs = jobs.where(*match_states(CLAIMABLE | LEASED, ()), JOB.c.requeues >= times)
     return jobs.order_by(JOB.c.requeues.desc(), JOB.c.id).limit(limit)
 
 

@@ -33,13 +33,13 @@ from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,
     WORKER,
     AnySelect,
-    held,
     in_array,
     is_json,
     json_object,
     leased,
     leaving,
     materialized,
+    owned,
     per_row,
 )
 from sqlalchemy_brooq.models import JOB, MESSAGE, STEP
@@ -67,14 +67,14 @@ def load_steps() -> Executable:
 def save_step(*, is_progress: bool, marks_handled: bool = False) -> Executable:
     """Insert a row unless it exists, and return the stored one as `load_steps` does.
 
-    Parameters: ``step``, ``json``, and those of `while_held`.
+    Parameters: ``step``, ``json``, and those of `while_owned`.
 
     Args:
         is_progress: Whether to renew the job's attempts.
         marks_handled: Whether to also mark as `HANDLED` the rows in the array ``failures``, and the timeouts of the
             messages in the array ``timeouts``.
     """
-    row = while_held(bindparam("step", type_=Text), cast(bindparam("json", type_=Text), JSONB))
+    row = while_owned(bindparam("step", type_=Text), cast(bindparam("json", type_=Text), JSONB))
     saved = (
         insert(STEP)
         .from_select(["job_id", "name", "value"], row)
@@ -101,12 +101,12 @@ def handled_mark(*, is_handled: bool) -> ColumnElement[Any]:
 
 
 @cache
-def update_held(*columns: str) -> Executable:
+def update_owned(*columns: str) -> Executable:
     """Merge the object ``json`` into a job's ``meta``, and set each of *columns* to ``new_<column>``.
 
-    Returns the new ``meta`` as JSON text, with the fence of `while_held`.
+    Returns the new ``meta`` as JSON text, with the fence of `while_owned`.
     """
-    job = while_held().cte("job_held")
+    job = while_owned().cte("job_held")
     values = {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
     return _merge_meta().where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(_META)
 
@@ -135,13 +135,13 @@ def renewed_attempts(*, is_running: bool) -> dict[str, int]:
     return {"attempts": int(is_running), "requeues": 0}
 
 
-def while_held(*values: ColumnElement[Any]) -> AnySelect:
+def while_owned(*values: ColumnElement[Any]) -> AnySelect:
     """Select a job's ID and *values* for an INSERT, or no row if the lease is lost or the job is locked.
 
-    The lock keeps the reaper from requeuing the job before the row commits. Parameters: ``held_id``, ``worker`` and
-    ``held_claimed_at``.
+    The lock keeps the reaper from requeuing the job before the row commits. Parameters: ``owned_id``, ``worker`` and
+    ``owned_claimed_at``.
     """
-    fence = held(bindparam("held_id"), WORKER, bindparam("held_claimed_at", type_=TIMESTAMP))
+    fence = owned(bindparam("owned_id"), WORKER, bindparam("owned_claimed_at", type_=TIMESTAMP))
     return materialized(select(JOB.c.id, *values).where(fence).with_for_update(key_share=True, skip_locked=True))
 
 

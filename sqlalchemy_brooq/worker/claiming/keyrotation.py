@@ -148,7 +148,7 @@ class KeyRotation:
             for priority, cursor in self.cursors.items():
                 ranges += (priority, cursor, MAX_KEY), (priority, MIN_KEY, cursor)
         else:
-            recent = sorted(self._recent, key=lambda each: _position(*each, self._revisit_cursors))
+            recent = sorted(self._recent, key=lambda each: _position(each[0], each[1], self._revisit_cursors))
             ranges = [(priority, key - 1, key) for priority, key in recent]
         ranges = [each for each in ranges if each[0] >= min_priority]
         names = "range_priority", "range_after", "range_until"

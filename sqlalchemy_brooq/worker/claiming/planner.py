@@ -21,11 +21,11 @@ from sqlalchemy_brooq.worker.claiming.prefetch import LocalJob, Prefetch
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin, limited_request
 from sqlalchemy_brooq.worker.claiming.search import FOLLOW_UP_DELAY, Search, SearchSchedule
 from sqlalchemy_brooq.worker.claiming.timing import earliest, is_due
-from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE, Backlog, ClaimRequest, JobStore, SearchResult, to_cursor
+from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE, Backlog, ClaimRequest, JobStore, SearchResult, to_cursor
 
 STOP_TIMEOUT: Final = 1.0
 """Seconds that `ClaimPlanner.stop` waits for a claim in progress."""
-MAX_LIMITED_BATCH_SIZE: Final = 100
+MAX_LIMITED_CHUNK_SIZE: Final = 100
 """The maximum number of jobs in a claim for a limited topic, which keeps other workers waiting."""
 
 
@@ -231,12 +231,12 @@ class ClaimPlanner:
             capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
         limited = next((each for each in candidates if each.topic in self._limited), None)
         if limited == candidates[0]:  # nothing is prefetched while it waits for a slot, or it might never get one
-            want = min(capacity.room(), capacity.room_for(limited.topic, self._limited), MAX_LIMITED_BATCH_SIZE)
+            want = min(capacity.room(), capacity.room_for(limited.topic, self._limited), MAX_LIMITED_CHUNK_SIZE)
             return _Plan(_State.READY if want else _State.FULL, want, candidates)
         min_priority = PRIORITIES[0] if limited is None else limited.priority
         ordinary = [each for each in candidates if each.priority >= min_priority and each.topic not in self._limited]
         backlogs, prefetch = self._prefetch.plan(ordinary, capacity.running, now)
-        want = min(capacity.room(prefetch), MAX_BATCH_SIZE)
+        want = min(capacity.room(prefetch), MAX_CHUNK_SIZE)
         if not want:
             return _Plan(_State.FULL)
         return _Plan(_State.READY, want, candidates, backlogs, prefetch > 0 and self._prefetch.equal_shares)

@@ -1,7 +1,7 @@
 """The attempts of a worker, from the claim until the outcome is written.
 
-The handler, the watchdog and the heartbeat race to decide an attempt's outcome. The first to call `Attempt.conclude` or
-`Attempt.give_up` wins, and passes the outcome to the `AttemptTracker`.
+The handler, the watchdog and the heartbeat race to decide an attempt's outcome. The first to call
+`Attempt.begin_settling` or `Attempt.abandon` wins, and passes the outcome to the `AttemptTracker`.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.middleware import Middleware
-from sqlalchemy_brooq.worker.store import MAX_BATCH_SIZE
+from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
-_MAX_BATCH_CHARS: Final = 2**23
-"""Total length of the results at which a batch of outcomes is full."""
+_MAX_CHUNK_CHARS: Final = 2**23
+"""Total length of the results at which a chunk of outcomes is full."""
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all attempts. A single lock is cheaper than creating a lock per job."""
@@ -98,7 +98,7 @@ class Attempt:
     interrupted_at: float | None = None
     hung: bool = False
     """Whether the handler was still running ``watchdog_grace`` after its interruption."""
-    given_up: bool = False
+    is_abandoned: bool = False
     """Whether the outcome was decided without waiting for the handler."""
     connecting: bool = False
     """Whether a transactional handler still waits for its connection, or never got it and was not called."""
@@ -114,7 +114,6 @@ class Attempt:
 
     ``retry_on`` does not apply to such errors.
     """
-    _concluded: bool = False
     # The task or thread that receives an interruption. If both are None, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
     _thread: InterruptibleThread | None = None
@@ -131,11 +130,15 @@ class Attempt:
         if state.expires_at is not None:  # the end of the lease is known on both clocks
             self.start_by = self.lease_end + (state.expires_at - state.locked_until.timestamp())
 
+    @property
+    def _is_decided(self) -> bool:
+        return self.stage is Stage.SETTLING or self.stage is Stage.FINISHED
+
     def start(self) -> bool:
         """Mark the attempt as running. Return False if it was concluded or expired, or may have lost its lease."""
         with _lock:
             now = time.monotonic()
-            if self._concluded or now >= self.start_by or now >= self.lease_end:
+            if self._is_decided or now >= self.start_by or now >= self.lease_end:
                 return False
             self.stage = Stage.RUNNING
             self.started_at = now
@@ -144,34 +147,33 @@ class Attempt:
     def start_connecting(self) -> None:
         """Note that the handler will be called once it has a connection."""
         with _lock:
-            self.connecting = not self._concluded
+            self.connecting = not self._is_decided
 
     def finish_connecting(self) -> bool:
         """Restart the timeouts now that the handler has a connection. Return False if the attempt was given up."""
         with _lock:
-            if self.connecting and self._concluded:
+            if self.connecting and self._is_decided:
                 return False
             self.connecting, self.started_at = False, time.monotonic()
             return True
 
-    def conclude_if_waiting(self) -> bool:
-        """Like `conclude`, but return False if the handler has started."""
+    def begin_settling_if_waiting(self) -> bool:
+        """Like `begin_settling`, but return False if the handler has started."""
         with _lock:
             if self.stage is not Stage.WAITING:
                 return False
-            self._concluded, self.stage = True, Stage.SETTLING
-            return True
-
-    def conclude(self) -> bool:
-        """Return whether the caller gets to decide the outcome. Only the first call returns True."""
-        with _lock:
-            if self._concluded:
-                return False
-            self._concluded = True
             self.stage = Stage.SETTLING
             return True
 
-    def complete(self, outcome: Outcome) -> Outcome:
+    def begin_settling(self) -> bool:
+        """Return whether the caller gets to decide the outcome. Only the first call returns True."""
+        with _lock:
+            if self._is_decided:
+                return False
+            self.stage = Stage.SETTLING
+            return True
+
+    def add_details(self, outcome: Outcome) -> Outcome:
         """Record the duration, and return *outcome* with the latest progress and the effect of ``keep_payload``."""
         state = claim_state(self.claim)
         if self.started_at:
@@ -183,22 +185,22 @@ class Attempt:
 
     def interrupt(self, cause: Interruption) -> bool:
         """Ask the handler to stop. Return False if the attempt is already concluded."""
-        return self._interrupt(cause, give_up=False)
+        return self._interrupt(cause, abandon=False)
 
-    def give_up(self, cause: Interruption) -> bool:
-        """Interrupt the handler and `conclude` the attempt without waiting for it."""
-        return self._interrupt(cause, give_up=True)
+    def abandon(self, cause: Interruption) -> bool:
+        """Interrupt the handler and `begin_settling` the attempt without waiting for it."""
+        return self._interrupt(cause, abandon=True)
 
-    def give_up_if_connecting(self, cause: Interruption) -> bool:
-        """Like `give_up`, but only while the attempt is `connecting`. Its handler is then never called."""
-        return self._interrupt(cause, give_up=True, if_connecting=True)
+    def abandon_if_connecting(self, cause: Interruption) -> bool:
+        """Like `abandon`, but only while the attempt is `connecting`. Its handler is then never called."""
+        return self._interrupt(cause, abandon=True, if_connecting=True)
 
-    def _interrupt(self, cause: Interruption, *, give_up: bool, if_connecting: bool = False) -> bool:
+    def _interrupt(self, cause: Interruption, *, abandon: bool, if_connecting: bool = False) -> bool:
         with _lock:
-            if self._concluded or (if_connecting and not self.connecting):
+            if self._is_decided or (if_connecting and not self.connecting):
                 return False
-            if give_up:
-                self._concluded = self.given_up = True
+            if abandon:
+                self.is_abandoned = True
                 self.stage = Stage.SETTLING
             if self.interrupted_at is None:
                 self.interrupted_at = time.monotonic()
@@ -227,7 +229,7 @@ class Attempt:
     def _cancel_task(self) -> None:
         def cancel(task: asyncio.Task[None]) -> None:
             # This runs in the loop, so the handler cannot finish between the check and the cancellation.
-            if self.stage is Stage.RUNNING or self.given_up:
+            if self.stage is Stage.RUNNING or self.is_abandoned:
                 task.cancel()
 
         if (task := self._task) is not None:
@@ -398,7 +400,7 @@ class AttemptTracker:
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:
         """Pass the outcome of a concluded attempt to the dispatcher."""
-        attempt.outcome = attempt.complete(outcome)
+        attempt.outcome = attempt.add_details(outcome)
         self.outcomes.put(attempt)
 
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
@@ -415,12 +417,12 @@ class AttemptTracker:
 
     def release(self, attempt: Attempt, outcome: Outcome = RELEASED) -> None:
         """Requeue an attempt whose handler has not started, unless it is already concluded."""
-        if attempt.conclude():
+        if attempt.begin_settling():
             self.settle(attempt, outcome)
 
     def on_lease_lost(self, attempt: Attempt) -> None:
         """Interrupt the handler and drop the attempt without writing an outcome."""
-        if attempt.give_up(LeaseLost(f"lost the lease on {attempt.claim.topic} {attempt.claim.id}")):
+        if attempt.abandon(LeaseLost(f"lost the lease on {attempt.claim.topic} {attempt.claim.id}")):
             self.mark_lost(attempt)
 
     def mark_lost(self, attempt: Attempt) -> None:
@@ -460,17 +462,17 @@ class OutcomeBuffer:
         self._delayed.extend((due_at, attempt) for attempt in attempts)
 
     def take(self, now: float) -> list[Attempt]:
-        """Remove and return the next batch."""
+        """Remove and return the next chunk."""
         if self._delayed:
             self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
             self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
-        batch: list[Attempt] = []
+        chunk: list[Attempt] = []
         size = 0
-        while self._ready and len(batch) < MAX_BATCH_SIZE and size < _MAX_BATCH_CHARS:
+        while self._ready and len(chunk) < MAX_CHUNK_SIZE and size < _MAX_CHUNK_CHARS:
             attempt = self._ready.popleft()
-            batch.append(attempt)
+            chunk.append(attempt)
             size += len(outcome_of(attempt).result or "")
-        return batch
+        return chunk
 
     def next_delay(self, now: float) -> float | None:
         """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""

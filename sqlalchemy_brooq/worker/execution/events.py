@@ -217,7 +217,7 @@ def _note(outcome: Outcome) -> str | None:
 def _requeue_reason(outcome: Outcome) -> str:
     if outcome.next_batch:
         return "batch"
-    if outcome.returned:
+    if outcome.prefetched:
         return "prefetched"
     if outcome.delay is None:
         return "shutdown"

@@ -16,7 +16,7 @@ from typing import Final
 
 from sqlalchemy_brooq.db.sql.leases import ISOLATED_REQUEUES
 from sqlalchemy_brooq.errors import Shutdown
-from sqlalchemy_brooq.models.outcomes import RELEASED, RETURNED
+from sqlalchemy_brooq.models.outcomes import RELEASED, RELEASED_PREFETCHED
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import resident_memory
 from sqlalchemy_brooq.worker.claiming.planner import Capacity
@@ -85,7 +85,7 @@ class Executor:
         self._halted = False
         self._forced = False
         self._loop_failed = False
-        self._waits_for_given_up = True
+        self._waits_for_abandoned = True
         self._closed = False
         self.quota = sys.maxsize
         """How many more attempts may be submitted in total."""
@@ -132,7 +132,7 @@ class Executor:
             self._waiting.extend(accepted)
             admitted = self._admit()
         for attempt in attempts[len(accepted) :]:
-            self._tracker.release(attempt, RETURNED)
+            self._tracker.release(attempt, RELEASED_PREFETCHED)
         self._launch(admitted)
 
     def start_isolated(self) -> None:
@@ -159,7 +159,7 @@ class Executor:
         return None
 
     def stop_admitting(self) -> None:
-        """Start no more attempts. The waiting attempts stay claimed until `requeue_waiting` is called."""
+        """Start no more attempts. The waiting attempts stay claimed until `release_waiting` is called."""
         with self._condition:
             self._admitting = False
 
@@ -167,17 +167,17 @@ class Executor:
         """Requeue every job whose handler has not been called, even if it has a slot. Running handlers continue."""
         with self._condition:
             self._admitting, self._halted = False, True
-        self.requeue_waiting()
+        self.release_waiting()
         for attempt in self.running():
-            if attempt.give_up_if_connecting(cause):
+            if attempt.abandon_if_connecting(cause):
                 self._tracker.settle(attempt, RELEASED)
 
     def prepare_for_kill(self) -> None:
         """Start no more attempts, and keep `drain` from waiting for the attempts that were given up."""
         with self._condition:
-            self._admitting = self._waits_for_given_up = False
+            self._admitting = self._waits_for_abandoned = False
 
-    def requeue_waiting(self) -> None:
+    def release_waiting(self) -> None:
         """Requeue the attempts that are waiting for a slot."""
         with self._condition:
             waiting = list(self._waiting)
@@ -185,7 +185,7 @@ class Executor:
         for attempt in waiting:
             self._tracker.release(attempt)
 
-    def return_overdue(self, now: float) -> None:
+    def release_overdue(self, now: float) -> None:
         """Requeue the attempts that have waited too long for a slot, so that another worker can run them."""
         if (max_wait := self.prefetch.max_wait) is None:
             return
@@ -197,32 +197,32 @@ class Executor:
                 overdue.append(self._waiting.popleft())
             self.quota += len(overdue)
         for attempt in overdue:
-            self._tracker.release(attempt, RETURNED)
+            self._tracker.release(attempt, RELEASED_PREFETCHED)
 
-    def return_waiting(self, topics: Collection[str]) -> None:
+    def release_topics(self, topics: Collection[str]) -> None:
         """Requeue the attempts of *topics* that are waiting for a slot, without losing their place."""
         with self._condition:
-            returned = [attempt for attempt in self._waiting if attempt.handler.topic in topics]
+            released = [attempt for attempt in self._waiting if attempt.handler.topic in topics]
             self._waiting = deque(attempt for attempt in self._waiting if attempt.handler.topic not in topics)
-            self.quota += len(returned)
-        for attempt in returned:
-            self._tracker.release(attempt, RETURNED)
+            self.quota += len(released)
+        for attempt in released:
+            self._tracker.release(attempt, RELEASED_PREFETCHED)
 
-    def requeue_unstarted(self) -> None:
+    def release_unstarted(self) -> None:
         """Requeue the async attempts whose handlers have not started, and free their slots."""
         with self._condition:
             waiting = [attempt for attempt in self._waiting if attempt.handler.is_async]
             self._waiting = deque(attempt for attempt in self._waiting if not attempt.handler.is_async)
         for attempt in waiting:
             self._tracker.release(attempt)
-        self._requeue_if_unstarted(list(self._unstarted))
+        self._release_if_unstarted(list(self._unstarted))
 
     def interrupt(self) -> None:
         """Interrupt all running handlers with `Shutdown`, and requeue the jobs whose handlers have not been called."""
-        self.requeue_unstarted()
+        self.release_unstarted()
         for attempt in self.running():
             cause = Shutdown(SHUTDOWN_MESSAGE)
-            if attempt.give_up_if_connecting(cause):
+            if attempt.abandon_if_connecting(cause):
                 self._tracker.settle(attempt, RELEASED)
             else:
                 attempt.interrupt(cause)
@@ -260,12 +260,12 @@ class Executor:
 
     def _is_drained(self) -> bool:
         return all(
-            attempt.given_up and (attempt.connecting or attempt.discards_thread or not self._waits_for_given_up)
+            attempt.is_abandoned and (attempt.connecting or attempt.discards_thread or not self._waits_for_abandoned)
             for attempt in self._running
         )
 
     def _must_run_alone(self, attempt: Attempt) -> bool:
-        return self._burst and attempt.claim.requeues >= ISOLATED_REQUEUES and not attempt.given_up
+        return self._burst and attempt.claim.requeues >= ISOLATED_REQUEUES and not attempt.is_abandoned
 
     def _held_topics(self) -> set[str]:
         """Return the topics whose hold is not written yet, so that claims miss it. The caller holds the lock."""
@@ -314,18 +314,18 @@ class Executor:
                 if not self._loop_failed:
                     log.exception("the handlers' event loop is unavailable (%s); no more jobs will be claimed", error)
                 self._loop_failed = True
-                self._requeue_if_unstarted(async_attempts)
+                self._release_if_unstarted(async_attempts)
         for index, attempt in enumerate(sync_attempts):
             try:
                 self._threads.submit(partial(self._run_launched, attempt))
             except RuntimeError:
-                self._requeue(sync_attempts[index:])
+                self._release_unlaunched(sync_attempts[index:])
                 raise
 
-    def _requeue_if_unstarted(self, attempts: Sequence[Attempt]) -> None:
-        self._requeue([attempt for attempt in attempts if self._unstarted.pop(attempt, False)])
+    def _release_if_unstarted(self, attempts: Sequence[Attempt]) -> None:
+        self._release_unlaunched([attempt for attempt in attempts if self._unstarted.pop(attempt, False)])
 
-    def _requeue(self, attempts: Sequence[Attempt]) -> None:
+    def _release_unlaunched(self, attempts: Sequence[Attempt]) -> None:
         """Release attempts that could not be launched, and the waiting attempts that would fail the same way."""
         pending = deque(attempts)
         while pending:  # not recursive, because thousands may be waiting
@@ -343,9 +343,9 @@ class Executor:
         self._reporter.handler_finished(attempt.claim, seconds)
         if attempt.outcome is not RELEASED:  # its handler may not have run
             self.prefetch.record(attempt.claim, seconds)
-        if attempt.outcome is None and not attempt.given_up and attempt.stage is not Stage.FINISHED:
+        if attempt.outcome is None and not attempt.is_abandoned and attempt.stage is not Stage.FINISHED:
             # The runner itself has failed. Without an outcome, the lease would be renewed forever.
-            attempt.conclude()
+            attempt.begin_settling()
             self._tracker.fail(attempt, RuntimeError("internal error while recording the outcome; see the log"))
         if attempt.outcome is not None and attempt.outcome.hold == "topic":
             self._hold_topic(attempt)
@@ -366,7 +366,7 @@ class Executor:
         with self._condition:
             self._holding.append(attempt)
         self.prefetch.end_streak()
-        self.return_waiting([attempt.handler.topic])
+        self.release_topics([attempt.handler.topic])
 
     def _check_memory(self) -> None:
         # This runs after each job. A timer would miss a quick succession of jobs, and would replace processes that have
@@ -386,7 +386,7 @@ class Executor:
 
         Time may have passed between its admission and this call from a thread or the event loop.
         """
-        is_too_late = self._halted or attempt.given_up or time.monotonic() >= attempt.lease_end
+        is_too_late = self._halted or attempt.is_abandoned or time.monotonic() >= attempt.lease_end
         if is_too_late:
             self._tracker.release(attempt)
             self._finish(attempt)

@@ -221,7 +221,7 @@ class Runner:
         return encoded
 
     def _on_success(self, attempt: Attempt, outcome: Outcome | None, span: JobSpan | None) -> None:
-        if outcome is not None and attempt.conclude():
+        if outcome is not None and attempt.begin_settling():
             self._tracker.settle(attempt, outcome)
         if span is not None:
             span.end(None if attempt.fenced_out else attempt.outcome)
@@ -246,7 +246,7 @@ class Runner:
         claim, options = attempt.claim, attempt.handler.options
         error = _prefer_step_error(claim, error)
         # Inspecting the exception runs application code such as __str__, which may block or raise. So it comes
-        # before the attempt is concluded, while the watchdog can still enforce the timeouts.
+        # before the attempt begins settling, while the watchdog can still enforce the timeouts.
         try:
             outcome = attempt.outcome or self._decide(attempt, error)
             interrupted = retry.is_interruption(error)
@@ -267,14 +267,14 @@ class Runner:
             self._tracker.reporter.hold_ignored(claim)
 
         claim_state(claim).closed = True  # tasks that the handler has left behind must not start further steps
-        concluded = attempt.conclude()
-        if concluded:
+        may_settle = attempt.begin_settling()
+        if may_settle:
             if outcome is None:
                 self._tracker.mark_lost(attempt)
             else:
                 self._tracker.settle(attempt, outcome)
         # An error in or after the commit of the attempt's transaction is logged too.
-        if concluded or not (attempt.given_up or interrupted):
+        if may_settle or not (attempt.is_abandoned or interrupted):
             if trace is not None:
                 self._tracker.reporter.raised(claim, error, trace)
             if delay is not None and delay > options.backoff_max:

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.connection import Rows, reconnect_delays
 from sqlalchemy_brooq.db.errors import is_transient
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import messages as messages_sql
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED, RECEIVED_PREFIX, load_steps, save_step, update_held
+from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED, RECEIVED_PREFIX, load_steps, save_step, update_owned
 from sqlalchemy_brooq.errors import LeaseLost, ResultUnavailable, StepFailed, mark_misuse, message_timeout
 from sqlalchemy_brooq.models import read_predecessors
 from sqlalchemy_brooq.states import JobState, Parent
@@ -156,7 +156,7 @@ class StepRecords:
         replay does not get *meta*.
         """
         values = {f"new_{name}": value for name, value in columns.items()}
-        return json.loads(self._save(self._store.execute, update_held(*columns), json=json.dumps(meta), **values).meta)
+        return json.loads(self._save(self._store.execute, update_owned(*columns), json=json.dumps(meta), **values).meta)
 
     def _wait_for_message(self, name: str, timeout: timedelta) -> Any:
         """Return the row of a message or of its timeout, or else the ``datetime`` at which to look again."""
@@ -212,17 +212,17 @@ class StepRecords:
     def _try_save(self, write: Callable[..., Rows | None]) -> Any:
         """Make one try of `_save`. Return ``None`` if another transaction has locked the job."""
         attempt, claim, lease = self.attempt, self._claim, self._store.lease.total_seconds()
-        if not attempt.given_up:
+        if not attempt.is_abandoned:
             # The heartbeat skips the job while a step locks it, which in a tight loop is most of the time.
             now = time.monotonic()
             if attempt.lease_end - now < lease / 2 and any(self._store.renew([claim])):
                 attempt.lease_end = now + lease
-            rows = write(held_id=claim.id, worker=self.tracker.worker, held_claimed_at=claim.claimed_at)
+            rows = write(owned_id=claim.id, worker=self.tracker.worker, owned_claimed_at=claim.claimed_at)
             if rows is None:
                 return _LOCKED
             if rows:
                 return rows[0]
-            if any(self._store.still_held([claim])):
+            if any(self._store.still_owned([claim])):
                 return None
         self.tracker.on_lease_lost(attempt)
         raise claim.cause or LeaseLost("the attempt ended before the state of its job was stored")

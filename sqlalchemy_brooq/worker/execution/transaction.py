@@ -89,7 +89,7 @@ class AttemptTransaction:
                     with self._guarded.guard(), ExitIfForked():
                         _invoke_callback(callback, session)
                 self._flush()
-                if final := self._conclude(outcome):
+                if final := self._begin_settling(outcome):
                     while not self._try_commit(final):
                         time.sleep(store.LOCKED_RETRY_DELAY)
             except Exception:
@@ -114,7 +114,7 @@ class AttemptTransaction:
                     with self._guarded.guard(), ExitIfForked():
                         await _invoke_callback(callback, session, is_async=True)
                 await _run_shielded(session, self._flush)
-                if final := self._conclude(outcome):
+                if final := self._begin_settling(outcome):
                     while not await _run_shielded(session, self._try_commit, final):  # noqa: ASYNC110
                         await asyncio.sleep(store.LOCKED_RETRY_DELAY)
             except Exception:
@@ -234,10 +234,10 @@ class AttemptTransaction:
                 if sqlstate(error) not in LOCK_ERRORS or self._attempt.stage is not Stage.RUNNING:
                     raise
 
-    def _conclude(self, outcome: Outcome) -> Outcome | None:
+    def _begin_settling(self, outcome: Outcome) -> Outcome | None:
         self._attempt.watch_connection(self._guarded)
-        if self._attempt.conclude():
-            self._outcome = self._attempt.complete(outcome)
+        if self._attempt.begin_settling():
+            self._outcome = self._attempt.add_details(outcome)
         return self._outcome
 
     def _try_commit(self, outcome: Outcome) -> bool:
@@ -260,7 +260,7 @@ class AttemptTransaction:
                 self._tracker.wake_resolver()
             return True
         status = connection.execute(store.CLAIM_STATUSES, store.claim_parameters(self._tracker.worker, [claim])).first()
-        if status is None or not status.held:
+        if status is None or not status.is_owned:
             return True
         if time.monotonic() >= attempt.lease_end:
             raise LockConflict(f"job {claim.id} was locked by another transaction until its lease expired")

@@ -162,7 +162,7 @@ class AutoStop(Service):
         reason, quota = self._reason, self._executor.quota
         options = self._options
         if reason:
-            self._executor.requeue_waiting()
+            self._executor.release_waiting()
         self._executor.start_isolated()
         if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):
             return self.period

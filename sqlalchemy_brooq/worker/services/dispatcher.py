@@ -1,6 +1,6 @@
 """The dispatcher: settles finished attempts and claims new jobs in a single statement.
 
-Outcomes accumulate while a statement runs, and the next statement writes them together. Batches therefore grow under
+Outcomes accumulate while a statement runs, and the next statement writes them together. Chunks therefore grow under
 load without adding latency to an idle worker.
 """
 
@@ -14,7 +14,7 @@ from typing import Final
 
 from sqlalchemy_brooq.claim import Claim, counted_attempts
 from sqlalchemy_brooq.db.errors import isolate_rejected_rows
-from sqlalchemy_brooq.models.outcomes import RETURNED, SUCCESS, Outcome
+from sqlalchemy_brooq.models.outcomes import RELEASED_PREFETCHED, SUCCESS, Outcome
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.search import JITTER
@@ -25,7 +25,7 @@ from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import (
     LOCKED_RETRY_DELAY,
-    BatchRejected,
+    ChunkRejected,
     ClaimRequest,
     DispatchResult,
     JobStore,
@@ -33,7 +33,7 @@ from sqlalchemy_brooq.worker.store import (
 )
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
-BATCH_DELAY: Final = 0.1
+SETTLE_DELAY: Final = 0.1
 """The most seconds from a claim to the next statement while prefetched jobs keep the slots busy.
 
 Otherwise jobs that take about as long as a statement would each be settled and replaced by a statement of their own.
@@ -80,23 +80,23 @@ class Dispatcher(Service):
 
     def run_once(self) -> float:
         """Write the buffered outcomes and claim jobs for the free slots."""
-        if (delay := self._claimed_at + BATCH_DELAY - time.monotonic()) > 0:
+        if (delay := self._claimed_at + SETTLE_DELAY - time.monotonic()) > 0:
             self._executor.wait_for_prefetched(delay)
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
         if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
             if stopped_topics := self._planner.search(self._store, self._executor.capacity(), now):
-                self._executor.return_waiting(stopped_topics)
+                self._executor.release_topics(stopped_topics)
             self._planner.check_limited(self._store)
             now = time.monotonic()
-        capacity = self._executor.capacity()  # first, so that the batch has the outcome that has freed each slot
-        batch = self._tracker.outcomes.take(now)
-        self._planner.note_jobs_ending(attempt.claim.topic for attempt in batch)
-        self._planner.rewind(attempt.claim for attempt in batch if attempt.outcome is RETURNED)
+        capacity = self._executor.capacity()  # first, so that the chunk has the outcome that has freed each slot
+        chunk = self._tracker.outcomes.take(now)
+        self._planner.note_jobs_ending(attempt.claim.topic for attempt in chunk)
+        self._planner.rewind(attempt.claim for attempt in chunk if attempt.outcome is RELEASED_PREFETCHED)
         request = self._planner.take(capacity, now)
-        if batch or request:
-            self._dispatch(batch, request)
+        if chunk or request:
+            self._dispatch(chunk, request)
         self._tracker.reporter.flush()
         return self._next_delay(time.monotonic())
 
@@ -114,7 +114,7 @@ class Dispatcher(Service):
         self._planner.stop()
         self._orphans.search_now()
 
-    def abandon(self, attempts: Collection[Attempt]) -> None:
+    def leave_to_reaper(self, attempts: Collection[Attempt]) -> None:
         """Stop tracking attempts without settling them. Their jobs stay claimed until their leases expire."""
         if attempts:
             self._orphans.add_exempt([attempt.claim for attempt in attempts])
@@ -134,42 +134,42 @@ class Dispatcher(Service):
         claim_delay = self._planner.next_delay(self._executor.capacity(), now)
         return claim_delay if settle_delay is None else min(claim_delay, settle_delay)
 
-    def _dispatch(self, batch: list[Attempt], request: ClaimRequest | None) -> None:
+    def _dispatch(self, chunk: list[Attempt], request: ClaimRequest | None) -> None:
         claims = None
         try:
-            if batch and request and _must_settle_first(batch, request):
-                self._settle_and_claim(batch)
-                batch = []
-            claims = self._settle_and_claim(batch, request)
-        except BatchRejected:
-            self._settle_individually(batch)
+            if chunk and request and _must_settle_first(chunk, request):
+                self._settle_and_claim(chunk)
+                chunk = []
+            claims = self._settle_and_claim(chunk, request)
+        except ChunkRejected:
+            self._settle_individually(chunk)
         finally:
             if request is not None:
                 self._claimed_at = time.monotonic()
                 self._planner.done(request, claims)
 
-    def _settle_and_claim(self, batch: list[Attempt], request: ClaimRequest | None = None) -> Sequence[Claim]:
+    def _settle_and_claim(self, chunk: list[Attempt], request: ClaimRequest | None = None) -> Sequence[Claim]:
         """Run the statement, process its result and return the new claims."""
         started_at = time.monotonic()
-        batch.sort(key=lock_order)
-        batch.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see store._prepare_settle()
+        chunk.sort(key=lock_order)
+        chunk.sort(key=lambda attempt: attempt.outcome is SUCCESS)  # see store._prepare_settle()
         try:
-            settlements = [Settlement(attempt.claim, outcome_of(attempt)) for attempt in batch]
+            settlements = [Settlement(attempt.claim, outcome_of(attempt)) for attempt in chunk]
             result = self._store.settle_and_claim(settlements, request)
         except Exception as error:
             # The statement may have committed, and only its response was lost or unreadable.
-            for attempt in batch:
+            for attempt in chunk:
                 attempt.mark_unconfirmed(outcome_of(attempt))
             if request is not None:
                 self._orphans.start(time.monotonic())
-            if not isinstance(error, BatchRejected):
-                self._tracker.outcomes.put_back(batch)
+            if not isinstance(error, ChunkRejected):
+                self._tracker.outcomes.put_back(chunk)
             raise
 
         if result.wakes_resolver:
             self._tracker.wake_resolver()
-        unwritten = {batch[index] for index in result.unwritten}
-        written = [attempt for attempt in batch if attempt not in unwritten] if unwritten else batch
+        unwritten = {chunk[index] for index in result.unwritten}
+        written = [attempt for attempt in chunk if attempt not in unwritten] if unwritten else chunk
         self._tracker.remove(written)
         self._tracker.reporter.settled_all([(attempt.claim, outcome_of(attempt)) for attempt in written])
         try:
@@ -186,8 +186,8 @@ class Dispatcher(Service):
         """Start the searches that should follow the *written* outcomes."""
         if any(outcome_of(attempt).hold == "topic" for attempt in written):
             self._planner.search_now()  # to find out when the hold ends
-        if returned := {attempt.claim.topic for attempt in written if attempt.outcome is RETURNED}:
-            self._store.notify(returned)
+        if released := {attempt.claim.topic for attempt in written if attempt.outcome is RELEASED_PREFETCHED}:
+            self._store.notify(released)
 
     def _submit(self, result: DispatchResult, lease_end: float) -> None:
         """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""
@@ -196,7 +196,7 @@ class Dispatcher(Service):
         self._tracker.reporter.claimed(result.claims)
         if errors := result.decode_errors:
             for attempt in attempts:
-                if attempt.claim in errors and attempt.conclude():
+                if attempt.claim in errors and attempt.begin_settling():
                     self._tracker.fail(attempt, errors[attempt.claim])
             attempts = [attempt for attempt in attempts if attempt.claim not in errors]
         self._executor.submit(attempts)
@@ -210,7 +210,7 @@ class Dispatcher(Service):
             raise
         locked = []
         for attempt, status in zip(attempts, statuses, strict=True):
-            if status.held:
+            if status.is_owned:
                 locked.append(attempt)
             elif attempt.unconfirmed and status.state in attempt.unconfirmed:
                 self._tracker.mark_written(attempt, attempt.unconfirmed[status.state])
@@ -218,12 +218,12 @@ class Dispatcher(Service):
                 self._tracker.mark_lost(attempt)
         self._tracker.outcomes.put_back(locked, delay=LOCKED_RETRY_DELAY)
 
-    def _settle_individually(self, batch: list[Attempt]) -> None:
-        remaining = deque(batch)
-        singles = ([remaining.popleft()] for _ in batch)
+    def _settle_individually(self, chunk: list[Attempt]) -> None:
+        remaining = deque(chunk)
+        singles = ([remaining.popleft()] for _ in chunk)
         try:
             for attempt, error in isolate_rejected_rows(
-                singles, self._settle_and_claim, lambda error: isinstance(error, BatchRejected)
+                singles, self._settle_and_claim, lambda error: isinstance(error, ChunkRejected)
             ):
                 self._on_rejected(attempt, error)
         finally:
@@ -232,7 +232,7 @@ class Dispatcher(Service):
     def _on_rejected(self, attempt: Attempt, error: Exception) -> None:
         attempt.rejections += 1
         if attempt.rejections > MAX_REJECTIONS:
-            self.abandon([attempt])  # otherwise the orphan search would requeue it at once
+            self.leave_to_reaper([attempt])  # otherwise the orphan search would requeue it at once
             action = "giving up and letting the lease expire"
         else:
             attempt.outcome = _simplify_outcome(attempt)
@@ -290,7 +290,7 @@ class OrphanRecovery:
         self._next_search = 0.0
 
 
-def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
+def _must_settle_first(chunk: list[Attempt], request: ClaimRequest) -> bool:
     """Return whether the outcomes need a statement of their own before the claim.
 
     A claim in the same statement would still count their jobs against a limit, and would miss holds and returned jobs.
@@ -298,7 +298,7 @@ def _must_settle_first(batch: list[Attempt], request: ClaimRequest) -> bool:
     needs_lock = request.limited is not None and request.limited.needs_lock
     if needs_lock or request.without_search:  # these have statements of their own
         return True
-    return any(outcome.hold or outcome.returned for outcome in map(outcome_of, batch))
+    return any(outcome.hold or outcome.prefetched for outcome in map(outcome_of, chunk))
 
 
 def _simplify_outcome(attempt: Attempt) -> Outcome:

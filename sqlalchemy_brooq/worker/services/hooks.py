@@ -21,14 +21,14 @@ from sqlalchemy_brooq.db.sql import hooks as sql
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.util.uuid7 import MIN_ID, new_id
-from sqlalchemy_brooq.worker.service import BatchSize, RejectionLog
+from sqlalchemy_brooq.worker.service import ChunkSize, RejectionLog
 
-BATCH_SIZE: Final = 200
+CHUNK_SIZE: Final = 200
 """Hooks per transaction."""
 
 
 class HookEnqueuer:
-    """Enqueues the hooks that are due, in batches. A job that is locked or rejected is left for the next pass.
+    """Enqueues the hooks that are due, in chunks. A job that is locked or rejected is left for the next pass.
 
     Args:
         transactions: Begins a transaction.
@@ -38,23 +38,23 @@ class HookEnqueuer:
     def __init__(self, transactions: Transactions, ignored: Container[UUID] = ()) -> None:
         self._ignored = ignored
         self._transactions = transactions
-        self._batch_size = BatchSize(BATCH_SIZE)
+        self._chunk_size = ChunkSize(CHUNK_SIZE)
         self._cursor = MIN_ID
         self.rejections = RejectionLog("enqueue the hook of")
 
-    def run_batch(self) -> bool:
-        """Enqueue the next batch of hooks, and return whether the current pass needs another batch."""
-        size = self._batch_size.value
+    def run_chunk(self) -> bool:
+        """Enqueue the next chunk of hooks, and return whether the current pass needs another chunk."""
+        size = self._chunk_size.value
         with self._transactions() as connection:
-            ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "batch": size}))
+            ids = list(connection.scalars(sql.failed_jobs(), {"after_id": self._cursor, "chunk_size": size}))
         due = [job_id for job_id in ids if job_id not in self._ignored]
         try:
             self.rejections.report(isolate_rejected_rows([due] if due else [], self._enqueue))
         except DBAPIError as error:
-            if self._batch_size.reduce_after(error, "resolver: enqueuing the hooks of failed jobs"):
+            if self._chunk_size.reduce_after(error, "resolver: enqueuing the hooks of failed jobs"):
                 return True
             raise
-        self._batch_size.record_success()
+        self._chunk_size.record_success()
         has_more = len(ids) == size
         self._cursor = ids[-1] if has_more else MIN_ID
         return has_more

@@ -14,13 +14,13 @@ from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.execution.events import EventReporter
-from sqlalchemy_brooq.worker.service import BatchSize, Service
+from sqlalchemy_brooq.worker.service import ChunkSize, Service
 from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 
 RENEWALS_PER_LEASE: Final = 3
 LOCKED_RENEWALS_PER_LEASE: Final = 12
 """Renewals are more frequent while another transaction has locked one of the rows."""
-REAP_BATCH_SIZE: Final = 1_000
+REAP_CHUNK_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
 REAP_DELAY_AFTER_OUTAGE: Final = 1.5 * MAX_RECONNECT_DELAY
 """Seconds that the reaper waits after an outage, so that all workers can first write their delayed outcomes."""
@@ -74,12 +74,12 @@ class Heartbeat(Service):
 
     def _check_leases(self, attempts: list[Attempt]) -> bool:
         """Interrupt the attempts whose lease is lost, and return whether any lease is still held."""
-        held = self._store.still_held([attempt.claim for attempt in attempts])
-        for attempt, is_held in zip(attempts, held, strict=True):
+        owned = self._store.still_owned([attempt.claim for attempt in attempts])
+        for attempt, is_owned in zip(attempts, owned, strict=True):
             # Leave settling attempts to the dispatcher: their outcome may just have been written.
-            if not is_held and attempt.stage in (Stage.WAITING, Stage.RUNNING):
+            if not is_owned and attempt.stage in (Stage.WAITING, Stage.RUNNING):
                 self._tracker.on_lease_lost(attempt)
-        return any(held)
+        return any(owned)
 
 
 class ProgressWriter(Service):
@@ -143,10 +143,10 @@ class Reaper(Service):
         limits = {topic: handler.options.max_requeues for topic, handler in handlers.items()}
         self._max_requeues = {topic: limit for topic, limit in limits.items() if limit is not None}
         self._had_outage = False
-        self._batch_size = BatchSize(REAP_BATCH_SIZE)
+        self._chunk_size = ChunkSize(REAP_CHUNK_SIZE)
 
     def run_once(self) -> float:
-        """Process one batch each of expired leases, expired jobs and ended holds. Continue at once if any was full."""
+        """Process one chunk each of expired leases, expired jobs and ended holds. Continue at once if any was full."""
         exited = set(self._exited_workers())
         if workers := exited - self._expired_workers:
             self._store.expire_leases(workers)
@@ -155,7 +155,7 @@ class Reaper(Service):
             self._store.cancel_expired(0)  # succeeds once the table can be written again
             self._had_outage = False
             return REAP_DELAY_AFTER_OUTAGE
-        limit = self._batch_size.value
+        limit = self._chunk_size.value
         jobs = self._store.reap(self._max_requeues, limit, self._first_delay, burst=self._on_left_behind is not None)
         self._reporter.reaped(jobs)
         for job in jobs:
@@ -165,13 +165,13 @@ class Reaper(Service):
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)
         holds = self._store.delete_ended_holds(limit)
-        self._batch_size.record_success()
+        self._chunk_size.record_success()
         return 0.0 if max(len(jobs), len(expired), holds) >= limit else self.period
 
     def recover(self) -> None:
-        """Delay the next batch and make it smaller.
+        """Delay the next chunk and make it smaller.
 
-        The iteration may have failed because of an outage, which the other workers probably had too, or a slow batch.
+        The iteration may have failed because of an outage, which the other workers probably had too, or a slow chunk.
         """
         self._had_outage = True
-        self._batch_size.reduce()
+        self._chunk_size.reduce()

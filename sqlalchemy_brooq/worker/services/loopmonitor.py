@@ -62,7 +62,7 @@ class LoopMonitor(Service):
             if not self._loop.blocked:
                 self._loop.blocked = True
                 self._log_blocked()
-            self._executor.requeue_unstarted()
+            self._executor.release_unstarted()
         return self.period
 
     def health(self) -> ServiceHealth:

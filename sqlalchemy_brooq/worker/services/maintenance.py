@@ -30,24 +30,24 @@ from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
-from sqlalchemy_brooq.worker.service import FAILURE_THRESHOLD, BatchSize, Service
+from sqlalchemy_brooq.worker.service import FAILURE_THRESHOLD, ChunkSize, Service
 
 MAINTENANCE_TIMEOUT: Final = 60.0
 """Seconds that a transaction may take, and therefore how long one service can delay the other."""
 
-MAX_BATCHES: Final = 100
-"""The maximum number of batches that retention deletes per TTL and iteration."""
+MAX_CHUNKS: Final = 100
+"""The maximum number of chunks that retention deletes per TTL and iteration."""
 CATCH_UP_DELAY: Final = 1.0
 """Seconds between iterations while expired jobs remain."""
-SWEEP_BATCH_SIZE: Final = 50_000
+SWEEP_CHUNK_SIZE: Final = 50_000
 """How many rows of each table in ``OWNED_TABLES`` are checked for a missing job per retention period."""
 PROGRESS_LOG_INTERVAL: Final = 30.0
 LOCK_TIMEOUT: Final = "100ms"
 """How long a deletion waits for a lock, for example on a row that references the job."""
 MAX_LOCK_TIMEOUTS: Final = 5
-"""The number of lock timeouts after which a batch is committed early."""
+"""The number of lock timeouts after which a chunk is committed early."""
 MAX_INDIVIDUAL_TIME: Final = 5.0
-"""Seconds after which a batch whose jobs are deleted one by one is committed early."""
+"""Seconds after which a chunk whose jobs are deleted one by one is committed early."""
 
 SAMPLE_INTERVALS: Final = {
     SampleKind.READY_AGES: 15.0,
@@ -71,10 +71,10 @@ _SAMPLE_QUERIES: Final[dict[SampleKind, Any]] = {
 
 
 class Retention(Service):
-    """Deletes expired terminal jobs in batches, oldest first. Jobs protected by a foreign key or trigger are skipped.
+    """Deletes expired terminal jobs in chunks, oldest first. Jobs protected by a foreign key or trigger are skipped.
 
     Args:
-        transactions: Provides a transaction for each batch.
+        transactions: Provides a transaction for each chunk.
         config: The queue's settings.
         on_deleted: Called with a topic and the number of its jobs that were deleted.
     """
@@ -92,8 +92,8 @@ class Retention(Service):
         super().__init__(temporary_connection=temporary_connection)
         self._transactions = transactions
         self._on_deleted = on_deleted
-        self._batch_size = BatchSize(config.retention_batch)
-        self._sweep_size = BatchSize(SWEEP_BATCH_SIZE)
+        self._chunk_size = ChunkSize(config.retention_batch)
+        self._sweep_size = ChunkSize(SWEEP_CHUNK_SIZE)
         self._interval = config.retention_period.total_seconds()
         self._catch_up_delay = min(CATCH_UP_DELAY, self._interval)
         self._states_by_ttl = states_by_ttl(config)
@@ -113,7 +113,7 @@ class Retention(Service):
             self._scan_at = logged_at + self._interval
             self._sweep()
         for ttl in list(self._cursors):
-            for rows in self._delete_batches(ttl):
+            for rows in self._delete_chunks(ttl):
                 self._on_success()  # a long iteration is healthy as long as it makes progress
                 for topic, count in Counter(row.topic for row in rows).items():
                     totals[topic] += count
@@ -128,11 +128,11 @@ class Retention(Service):
         return self._catch_up_delay if self._cursors else self._interval
 
     def recover(self) -> None:
-        """Reduce the batch size after any failure, because a slow commit is not reported as a statement timeout.
+        """Reduce the chunk size after any failure, because a slow commit is not reported as a statement timeout.
 
         The commit checks the deferred constraints, and ``statement_timeout`` does not apply to it.
         """
-        self._batch_size.reduce()
+        self._chunk_size.reduce()
 
     def _sweep(self) -> None:
         """Delete the dependencies, steps and messages of jobs that were deleted by hand."""
@@ -141,26 +141,26 @@ class Retention(Service):
             with self._transactions() as connection:
                 connection.execute(configure_transaction(lock_timeout="0"))
                 for table in retention_sql.OWNED_TABLES:
-                    parameters = {"after_id": self._swept_until.get(table) or MIN_ID, "batch": size}
+                    parameters = {"after_id": self._swept_until.get(table) or MIN_ID, "chunk_size": size}
                     self._swept_until[table] = connection.scalar(retention_sql.sweep(table), parameters)
         except DBAPIError as error:
-            # Deleting jobs is more important, so the smaller batch waits for the next period.
+            # Deleting jobs is more important, so the smaller chunk waits for the next period.
             if not self._sweep_size.reduce_after(error, "retention: searching for the steps of deleted jobs"):
                 raise
         else:
             self._sweep_size.record_success()
 
-    def _delete_batches(self, ttl: timedelta) -> Iterator[Rows]:
-        """Yield the deleted rows of each batch, advancing the cursor of *ttl*."""
+    def _delete_chunks(self, ttl: timedelta) -> Iterator[Rows]:
+        """Yield the deleted rows of each chunk, advancing the cursor of *ttl*."""
         states = self._states_by_ttl[ttl]
-        for _ in range(MAX_BATCHES):
+        for _ in range(MAX_CHUNKS):
             if self._stopping.is_set():
                 return
-            parameters = {"ttl": ttl, "batch": self._batch_size.value, **self._cursors[ttl]}
+            parameters = {"ttl": ttl, "chunk_size": self._chunk_size.value, **self._cursors[ttl]}
             try:
                 deleted, visited, is_last = self._delete(states, parameters)
             except DBAPIError as error:
-                if self._batch_size.reduce_after(error, 'retention: deleting jobs (see "brooq-worker check")'):
+                if self._chunk_size.reduce_after(error, 'retention: deleting jobs (see "brooq-worker check")'):
                     yield []
                     continue
                 if errors.sqlstate(error) != errors.QUERY_CANCELED:
@@ -170,36 +170,36 @@ class Retention(Service):
                 log.error(message, self._interval, extra={"brooq_event": LogEvent.DELETION_SKIPPED.value})
                 deleted, visited, is_last = [], [], True
             else:
-                self._batch_size.record_success()
+                self._chunk_size.record_success()
             yield deleted
             if is_last:
                 del self._cursors[ttl]
                 return
             self._cursors[ttl] = {"after_at": visited[-1].updated_at, "after_id": visited[-1].id}
         message = "retention: paused after %d batches, resuming in %g s. Raise QUEUE_RETENTION_BATCH to delete faster."
-        if self._batch_size.value == self._batch_size.maximum:  # after a timeout, a higher setting would not help
-            log.warning(message, MAX_BATCHES, self._catch_up_delay)
+        if self._chunk_size.value == self._chunk_size.maximum:  # after a timeout, a higher setting would not help
+            log.warning(message, MAX_CHUNKS, self._catch_up_delay)
 
     def _delete(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows, bool]:
-        """Delete one batch. Return the deleted rows, the rows that were tried, and whether the scan is complete."""
+        """Delete one chunk. Return the deleted rows, the rows that were tried, and whether the scan is complete."""
         try:
-            deleted, visited = self._delete_batch(states, parameters)
+            deleted, visited = self._delete_chunk(states, parameters)
         except DBAPIError as error:
             if not _is_protected(error):
                 raise
             deleted, visited = self._delete_individually(states, parameters)
             return deleted, visited, not visited
-        return deleted, visited, len(visited) < parameters["batch"]
+        return deleted, visited, len(visited) < parameters["chunk_size"]
 
-    def _delete_batch(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
-        """Delete a batch with one statement. Return the deleted rows and, in order, the rows that were tried."""
+    def _delete_chunk(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
+        """Delete a chunk with one statement. Return the deleted rows and, in order, the rows that were tried."""
         with self._transactions() as connection:
             visited = _lock_candidates(connection, states, parameters)
             deleted = _purge(connection, visited)
             return [*deleted, *_purge_descendants(connection, deleted, states, parameters)], visited
 
     def _delete_individually(self, states: Collection[JobState], parameters: dict[str, Any]) -> tuple[Rows, Rows]:
-        """Delete the unprotected jobs of a batch. Return the deleted rows and all rows that were tried."""
+        """Delete the unprotected jobs of a chunk. Return the deleted rows and all rows that were tried."""
         deleted: list[Any] = []
         visited: list[Any] = []
         lock_timeouts = 0
@@ -364,13 +364,13 @@ def _purge(connection: Connection, jobs: Rows) -> Rows:
 def _purge_descendants(
     connection: Connection, parents: Rows, states: Collection[JobState], parameters: dict[str, Any]
 ) -> Rows:
-    """Delete up to a batch of the descendants that were kept only in case the deleted *parents* were replayed.
+    """Delete up to a chunk of the descendants that were kept only in case the deleted *parents* were replayed.
 
     Otherwise each run of retention would delete only one generation.
     """
     deleted: list[Any] = []
     while failed := [parent.id for parent in parents if parent.state != JobState.DONE]:
-        limits = {"ttl": parameters["ttl"], "batch": parameters["batch"] - len(deleted)}
+        limits = {"ttl": parameters["ttl"], "chunk_size": parameters["chunk_size"] - len(deleted)}
         children = connection.execute(retention_sql.candidates_among_children(states), {"job_id": failed, **limits})
         parents = _purge(connection, children.all())
         deleted += parents

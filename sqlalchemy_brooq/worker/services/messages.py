@@ -29,7 +29,7 @@ from sqlalchemy_brooq.db.sql import messages as sql
 from sqlalchemy_brooq.producer.replays import find_latest_copy
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 
-BATCH_SIZE: Final = 200
+CHUNK_SIZE: Final = 200
 """Messages per transaction."""
 
 MessageKey = tuple[UUID, str]
@@ -50,7 +50,7 @@ class MessageResolver:
     def run(self, cursor: MessageKey | None) -> MessageKey | None:
         """Resolve the messages after *cursor*, and return the next cursor. A pass begins and ends with ``None``."""
         after_id, after_name = cursor or (MIN_ID, "")
-        parameters = {"after_id": after_id, "after_name": after_name, "batch": BATCH_SIZE}
+        parameters = {"after_id": after_id, "after_name": after_name, "chunk_size": CHUNK_SIZE}
         due = self._connection.execute(sql.lock_due(), parameters).all()
         keys = [(row.job_id, row.name) for row in due]
         self._late = {row.job_id for row in due if row.is_late}
@@ -58,7 +58,7 @@ class MessageResolver:
             return None
         for (job_id, _), error in isolate_rejected_rows([keys], self._resolve):
             self.rejected[job_id] = error
-        return keys[-1] if len(keys) == BATCH_SIZE else None
+        return keys[-1] if len(keys) == CHUNK_SIZE else None
 
     def _resolve(self, keys: list[MessageKey]) -> None:
         with self._connection.begin_nested():

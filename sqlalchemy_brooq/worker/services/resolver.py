@@ -38,16 +38,16 @@ from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.replays import follow_replays
 from sqlalchemy_brooq.util.uuid7 import MIN_ID
 from sqlalchemy_brooq.worker.execution.events import EventReporter
-from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, BatchSize, RejectionLog, Service, ServiceConnection
+from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, ChunkSize, RejectionLog, Service, ServiceConnection
 from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.services.messages import MessageKey, MessageResolver
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
-BATCH_SIZE: Final = 200
+CHUNK_SIZE: Final = 200
 """Blocked jobs per transaction."""
 MAX_STATEMENT_MILLISECONDS: Final = 2_000
 """How long a statement for several jobs may occupy the shared connection. Its time grows with their parents."""
-REPAIR_BATCH_SIZE: Final = 1_000
+REPAIR_CHUNK_SIZE: Final = 1_000
 """Blocked jobs per reaper period that are checked for a deleted parent."""
 MIN_DELAY: Final = 0.005
 MAX_DELAY: Final = 1.0
@@ -58,10 +58,10 @@ Cursor = tuple[UUID, UUID]
 """The ``waits_for`` and ``id`` of a blocked job."""
 
 
-class ResolverBatch:
+class ResolverChunk:
     """Resolves up to *size* of the due jobs in the transaction of *connection*, and records what it did."""
 
-    def __init__(self, connection: Connection, size: int = BATCH_SIZE) -> None:
+    def __init__(self, connection: Connection, size: int = CHUNK_SIZE) -> None:
         self._connection = connection
         self._size = size
         self.topics: set[str] = set()
@@ -76,16 +76,16 @@ class ResolverBatch:
         """Resolve the jobs after *cursor*, and return the next cursor. A pass begins and ends with ``None``.
 
         Args:
-            cursor: The last job of the previous batch.
+            cursor: The last job of the previous chunk.
             lost: Watched parents that cannot appear in the work list, because they were deleted or are not flagged.
             isolate: Use savepoints to skip jobs that an application's trigger or constraint rejects.
         """
         connection = self._connection
         after_parent, after_id = cursor or (MIN_ID, MIN_ID)
-        ended = connection.scalars(sql.ended_parents(), {"after_parent": after_parent, "batch": BATCH_SIZE}).all()
-        parents = sorted(id_ for id_ in {*ended, *lost, UNRESOLVED} if id_ >= after_parent)[:BATCH_SIZE]
+        ended = connection.scalars(sql.ended_parents(), {"after_parent": after_parent, "chunk_size": CHUNK_SIZE}).all()
+        parents = sorted(id_ for id_ in {*ended, *lost, UNRESOLVED} if id_ >= after_parent)[:CHUNK_SIZE]
         after_ids = [after_id if id_ == after_parent else MIN_ID for id_ in parents]
-        parameters = {"parent_id": parents, "parent_after_id": after_ids, "batch": self._size}
+        parameters = {"parent_id": parents, "parent_after_id": after_ids, "chunk_size": self._size}
         children = connection.execute(sql.lock_children(), parameters).all()
         ids = [child.id for child in children]
         self._unresolved = {child.id for child in children if child.waits_for == UNRESOLVED}
@@ -122,8 +122,8 @@ class ResolverBatch:
         if unsuccessful := {child.id for child in children if child.has_unsuccessful_parent}:
             ready |= self._cancel_failed(unsuccessful)
         if ready:
-            self.topics.update(execute(sql.release_children(), {"job_id": ready}).scalars())
-        if misplaced:  # last, so that a moved job of this batch stays unresolved
+            self.topics.update(execute(sql.unblock_children(), {"job_id": ready}).scalars())
+        if misplaced:  # last, so that a moved job of this chunk stays unresolved
             moved = execute(sql.move_behind_parents(), {"job_id": {edge.job_id for edge in misplaced}}).scalars().all()
             self.topics.update(moved)
             self.repaired += len(moved)
@@ -181,7 +181,7 @@ class Resolver(Service):
         self._repair_at = 0.0
         self._repair_cursor = MIN_ID
         self._rejections = RejectionLog("resolve")
-        self._batch_size = BatchSize(BATCH_SIZE)
+        self._chunk_size = ChunkSize(CHUNK_SIZE)
         self._hooks = HookEnqueuer(connection.transaction)
 
     def rejected_hooks(self) -> list[UUID]:
@@ -203,64 +203,64 @@ class Resolver(Service):
             lost = self._find_lost_parents()
         if is_due or lost:
             self._resolve_blocked_jobs(lost)
-        if has_hooks and self._hooks.run_batch():
-            return 0.0  # one batch per iteration, so that a large bulk cancel does not hold up workflows
+        if has_hooks and self._hooks.run_chunk():
+            return 0.0  # one chunk per iteration, so that a large bulk cancel does not hold up workflows
         return self._delay
 
     def _resolve_blocked_jobs(self, lost: list[UUID]) -> None:
-        cursor = self._run_batch(None, lost)
+        cursor = self._run_chunk(None, lost)
         while cursor and not self._stopping.is_set():
             self._on_success()
-            cursor = self._run_batch(cursor, lost)
+            cursor = self._run_chunk(cursor, lost)
 
     def _resolve_messages(self) -> None:
         cursor: MessageKey | None = None
         while not self._stopping.is_set():
             with notify.transaction(self._connection.transaction) as (connection, changes):
-                batch = MessageResolver(connection)
-                cursor = batch.run(cursor)
-                changes.topics |= batch.topics
-            if batch.topics:
+                chunk = MessageResolver(connection)
+                cursor = chunk.run(cursor)
+                changes.topics |= chunk.topics
+            if chunk.topics:
                 self._on_ready()
-            self._rejections.report(batch.rejected.items())
+            self._rejections.report(chunk.rejected.items())
             if cursor is None:
                 return
             self._on_success()
 
     def _find_lost_parents(self) -> list[UUID]:
-        """Check the next batch of watched parents, and return the IDs of any that were deleted or are not flagged."""
-        parameters = {"after_parent": self._repair_cursor, "batch": REPAIR_BATCH_SIZE}
+        """Check the next chunk of watched parents, and return the IDs of any that were deleted or are not flagged."""
+        parameters = {"after_parent": self._repair_cursor, "chunk_size": REPAIR_CHUNK_SIZE}
         with self._connection.transaction() as connection:
             parents = connection.execute(sql.watched_parents(), parameters).all()
-        self._repair_cursor = parents[-1].id if len(parents) == REPAIR_BATCH_SIZE else MIN_ID
+        self._repair_cursor = parents[-1].id if len(parents) == REPAIR_CHUNK_SIZE else MIN_ID
         self._repair_at = time.monotonic() + self._repair_interval
         return [parent.id for parent in parents if not parent.awaited]
 
-    def _run_batch(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
-        size = self._batch_size.value
+    def _run_chunk(self, cursor: Cursor | None, lost: list[UUID], *, isolate: bool = False) -> Cursor | None:
+        size = self._chunk_size.value
         limit = MAX_STATEMENT_MILLISECONDS if size > 1 else None
         transactions = partial(self._connection.transaction, max_milliseconds=limit)
         try:
             with notify.transaction(transactions) as (connection, changes):
-                batch = ResolverBatch(connection, size)
-                next_cursor = batch.run(cursor, lost, isolate=isolate)
-                changes.topics |= batch.topics
+                chunk = ResolverChunk(connection, size)
+                next_cursor = chunk.run(cursor, lost, isolate=isolate)
+                changes.topics |= chunk.topics
         except DBAPIError as error:
-            if self._batch_size.reduce_after(error, "resolver: examining the parents of blocked jobs"):
-                return self._run_batch(cursor, lost, isolate=isolate)
+            if self._chunk_size.reduce_after(error, "resolver: examining the parents of blocked jobs"):
+                return self._run_chunk(cursor, lost, isolate=isolate)
             if isolate or not is_row_rejected(error):
                 raise
-            return self._run_batch(cursor, lost, isolate=True)
-        self._batch_size.record_success()
-        self._report(batch)
+            return self._run_chunk(cursor, lost, isolate=True)
+        self._chunk_size.record_success()
+        self._report(chunk)
         return next_cursor
 
-    def _report(self, batch: ResolverBatch) -> None:
-        if batch.topics:
+    def _report(self, chunk: ResolverChunk) -> None:
+        if chunk.topics:
             self._on_ready()
-        if batch.repaired:
+        if chunk.repaired:
             self.wake()
-        for job in batch.canceled:
+        for job in chunk.canceled:
             self._reporter.canceled(job, job.last_error)
             self.wake()  # the canceled job may have children
-        self._rejections.report(batch.rejected.items())
+        self._rejections.report(chunk.rejected.items())

@@ -15,11 +15,11 @@ from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, Servic
 CHECK_INTERVAL: Final = 1.0
 """Seconds between checks for a schedule that is due before the next check."""
 RENEWAL_INTERVAL: Final = DECLARATION_TTL.total_seconds() / 3
-BATCH_SIZE: Final = 500
+CHUNK_SIZE: Final = 500
 MAX_TICKS: Final = 200
-"""The most jobs per schedule and batch, so that a schedule that is catching up does not hold up the others."""
+"""The most jobs per schedule and chunk, so that a schedule that is catching up does not hold up the others."""
 MAX_PLANNING_TIME: Final = 0.25
-"""Seconds after which a batch is cut short."""
+"""Seconds after which a chunk is cut short."""
 
 
 class Scheduler(Service):
@@ -53,7 +53,7 @@ class Scheduler(Service):
         return self.enabled and not self._caught_up
 
     def run_once(self) -> float:
-        """Fire a batch of due schedules, or return the time until the next tick."""
+        """Fire a chunk of due schedules, or return the time until the next tick."""
         if self._declarations and time.monotonic() >= self._renew_at:
             self._declare()
         delay = self._time_until_due()
@@ -61,7 +61,7 @@ class Scheduler(Service):
             return RENEWAL_INTERVAL
         if delay > 0:
             return delay
-        self._fire_batch()
+        self._fire_chunk()
         return 0.0
 
     def _declare(self) -> None:
@@ -82,9 +82,9 @@ class Scheduler(Service):
         self._caught_up = True
         return CHECK_INTERVAL
 
-    def _fire_batch(self) -> None:
+    def _fire_chunk(self) -> None:
         with notify.transaction(self._connection.transaction) as (connection, changes):
-            rows = connection.execute(sql.lock_due(BATCH_SIZE), self._names).all()
+            rows = connection.execute(sql.lock_due(CHUNK_SIZE), self._names).all()
             deadline = time.monotonic() + MAX_PLANNING_TIME
             plans = []
             for plan in periodic.plan_ticks(connection, rows, limit=MAX_TICKS):

@@ -85,11 +85,11 @@ class Watchdog(Service):
         for attempt in self._tracker.all():
             if now >= attempt.lease_end and attempt.stage is not Stage.SETTLING:
                 self._tracker.on_lease_lost(attempt)
-            elif now >= attempt.start_by and attempt.conclude_if_waiting():
+            elif now >= attempt.start_by and attempt.begin_settling_if_waiting():
                 self._tracker.settle(attempt, JOB_EXPIRED)
             elif attempt.awaits_database:  # a chain may be committing without a slot
                 attempt.abort_if_stalled(self._lease)
-        self._executor.return_overdue(now)
+        self._executor.release_overdue(now)
         running = self._executor.started()
         delay = self._max_delay
         if running or len(self._tracker):
@@ -124,9 +124,9 @@ class Watchdog(Service):
             return self.period
         limit = format_duration(options.max_execution_timeout)
         cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-        gave_up = attempt.give_up(cause)
+        has_abandoned = attempt.abandon(cause)
         self._autostop.kill(attempt)
-        if gave_up:
+        if has_abandoned:
             attempt.disconnect()  # the retry may need the locks of this attempt's transaction
             self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
         return self.period
@@ -135,7 +135,7 @@ class Watchdog(Service):
         """End a transaction that can no longer commit, because the application may be waiting for its locks."""
         if not attempt.uses_connection:
             return
-        if attempt.given_up:
+        if attempt.is_abandoned:
             if attempt.interrupted_at is not None and now - attempt.interrupted_at >= TRANSACTION_CHECK_INTERVAL:
                 attempt.disconnect()
         elif now >= max(attempt.started_at + TRANSACTION_CHECK_INTERVAL, self._check_leases_at):
@@ -146,21 +146,21 @@ class Watchdog(Service):
     def _time_out_connecting(self, attempt: Attempt, elapsed: float) -> None:
         claim, options = attempt.claim, attempt.handler.options
         cause = AttemptTimeout(f"the handler got no database connection in {elapsed:.0f} s; is the pool large enough?")
-        if attempt.give_up_if_connecting(cause):
+        if attempt.abandon_if_connecting(cause):
             self._tracker.settle(attempt, retry.preserved(counted_attempts(claim), options, cause))
 
     def _check_hung(self, attempt: Attempt, now: float) -> None:
         if attempt.interrupted_at is None or now - attempt.interrupted_at < self._grace:
             return
         # The handler may be waiting for a dead server. Disconnecting is safe: its writes are rolled back anyway.
-        has_disconnected = attempt.given_up and attempt.disconnect()
+        has_disconnected = attempt.is_abandoned and attempt.disconnect()
         if not has_disconnected and not attempt.hung:
             attempt.hung = True
-            self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.given_up)
+            self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.is_abandoned)
         # If the interruption came from a lease that ran out during an outage, the job was not canceled. Its handler
         # may then run until its max_execution_timeout.
         # A discarded thread ends with its process anyway, and a kill would cut the other jobs short.
-        is_stuck = attempt.hung and attempt.given_up and not attempt.discards_thread
+        is_stuck = attempt.hung and attempt.is_abandoned and not attempt.discards_thread
         if is_stuck and attempt.interrupted_at < attempt.lease_end:
             self._autostop.kill(attempt)
 

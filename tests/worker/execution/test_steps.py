@@ -168,8 +168,9 @@ def test_replay_keeps_errors_messages_timeouts_and_the_end_of_sleeps(session: Se
     session.execute(text("DELETE FROM brooq_message WHERE job_id = :id"), {"id": job.id})
 
     assert [brooq.send(session, copy.id, name) for name in ("paid", "review", "unread")] == [False] * 3
-    assert [record.delay for record in drain(session, queue)] == [timedelta(hours=2)]
-    advance(session, "2h")
+    advance(session, "119m")
+    assert drain(session, queue) == []
+    advance(session, "1m")
     drain(session, queue)
     assert (copy.result, calls) == (["paid", "unread"], ["fail"])
 

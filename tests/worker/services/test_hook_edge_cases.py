@@ -33,7 +33,7 @@ def parents(engine: Engine, job_id: UUID) -> list[UUID]:
 def test_locked_and_rejected_jobs_do_not_hold_up_others(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, timing: str
 ) -> None:
-    monkeypatch.setattr(hooks, "BATCH_SIZE", 2)
+    monkeypatch.setattr(hooks, "CHUNK_SIZE", 2)
     ids = add_jobs(engine, *(Job("t", n, on_failure="hook") for n in range(7)))
     end(engine, "canceled", *ids)
     run_sql(

@@ -72,7 +72,7 @@ def test_timeout_counts_from_the_first_call(session: Session, queue: brooq.Queue
 def test_locked_and_rejected_jobs_hold_up_no_others(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(messages, "BATCH_SIZE", 2)
+    monkeypatch.setattr(messages, "CHUNK_SIZE", 2)
     ids = sorted(insert_jobs(engine, "pending", count=6, **SUSPENDED))
     *locked, rejected, deleted, free = ids
     assert all(send(engine, job_id) for job_id in ids)

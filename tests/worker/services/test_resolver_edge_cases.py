@@ -49,7 +49,7 @@ def test_parent_ends_just_before_it_is_flagged(engine: Engine) -> None:
 
 
 def test_locked_and_rejected_jobs_do_not_hold_up_others(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(resolver, "BATCH_SIZE", 2)
+    monkeypatch.setattr(resolver, "CHUNK_SIZE", 2)
     parents = add_jobs(engine, *(Job("t") for _ in range(5)))
     children = add_jobs(engine, *(Job("t", n, depends_on=[parents[n // 3]]) for n in range(15)))
     resolve(engine)

@@ -62,7 +62,7 @@ def test_referenced_job_is_skipped_and_logged_once(engine: Engine, caplog: pytes
 
 def test_ttl_boundary_is_exclusive(engine: Engine) -> None:
     insert_old_jobs(engine, "done", 2)
-    parameters = {"ttl": TTL, "batch": 10, **START_CURSOR}
+    parameters = {"ttl": TTL, "chunk_size": 10, **START_CURSOR}
 
     with engine.begin() as connection:
         first, second = connection.execute(text("SELECT id FROM job ORDER BY id")).scalars()

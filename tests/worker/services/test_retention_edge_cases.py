@@ -25,7 +25,7 @@ pytestmark = pytest.mark.extended
 
 @pytest.fixture
 def single_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "MAX_BATCHES", 1)
+    monkeypatch.setattr(maintenance, "MAX_CHUNKS", 1)
 
 
 def test_replay_is_kept_as_long_as_original(engine: Engine) -> None:
@@ -62,7 +62,7 @@ def test_job_with_locked_reference_is_skipped(engine: Engine) -> None:
 
 def test_purge_skips_locked_rows(engine: Engine) -> None:
     protected, free = insert_old_jobs(engine, "done", 2)
-    parameters = {"ttl": TTL, "batch": 10, **START_CURSOR}
+    parameters = {"ttl": TTL, "chunk_size": 10, **START_CURSOR}
 
     with engine.begin() as other, engine.connect() as connection:
         other.execute(text("UPDATE job SET topic = 'held' WHERE id = :id"), {"id": protected})
@@ -71,7 +71,7 @@ def test_purge_skips_locked_rows(engine: Engine) -> None:
 
 
 def test_dependencies_and_steps_do_not_outlive_their_job(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "SWEEP_BATCH_SIZE", 1)
+    monkeypatch.setattr(maintenance, "SWEEP_CHUNK_SIZE", 1)
     kept, by_hand, _ = add_jobs(engine, *(Job(topic, after=[Job("t")]) for topic in ("kept", "by-hand", "old")))
     retention = make_retention(engine)
     with engine.begin() as connection:
@@ -90,9 +90,9 @@ def test_cursor_breaks_ties_by_id(engine: Engine) -> None:
 
     with engine.begin() as connection:
         connection.execute(text("UPDATE job SET updated_at = now() - interval '60 days'"))
-        rows = connection.execute(candidates(TERMINAL), {"ttl": TTL, "batch": 10, **START_CURSOR}).all()
+        rows = connection.execute(candidates(TERMINAL), {"ttl": TTL, "chunk_size": 10, **START_CURSOR}).all()
         after = {"after_at": rows[1].updated_at, "after_id": rows[1].id}
-        assert connection.execute(candidates(TERMINAL), {"ttl": TTL, "batch": 10, **after}).all() == rows[2:]
+        assert connection.execute(candidates(TERMINAL), {"ttl": TTL, "chunk_size": 10, **after}).all() == rows[2:]
 
     assert [row.id for row in rows] == sorted(row.id for row in rows)
 
@@ -166,7 +166,7 @@ def test_worker_gets_past_protected_jobs(
 def test_worker_catches_up_from_cursor_of_each_ttl(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(maintenance, "MAX_BATCHES", 3)
+    monkeypatch.setattr(maintenance, "MAX_CHUNKS", 3)
     ids = insert_old_jobs(engine, "done", 5)
     insert_old_jobs(engine, "dead", 5, days=90)
     with engine.begin() as connection:
