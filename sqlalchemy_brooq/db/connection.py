@@ -11,12 +11,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import (
     Connection,
-    Dialect,
     Engine,
     Executable,
     NullPool,
@@ -35,7 +33,6 @@ from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, may_connec
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import (
     CLIENT_CHECK_INTERVAL,
-    MARK_VARIABLE,
     client_check_interval,
     limit_statements,
     set_client_check_interval,
@@ -56,8 +53,6 @@ CHECKS_CLIENT: Final = "brooq_checks_client"
 """The key in a connection's ``info`` that says whether its server can check that the client is connected."""
 _CLIENT_CHECKS_ENABLED: Final = "brooq_client_checks_enabled"
 """The key in a connection's ``info`` that holds the result of `enable_client_checks`."""
-IS_SIMULATED: Final = "brooq_is_simulated"
-"""The key in a connection's ``info`` that is set if its transactions are savepoints of the test helpers."""
 DUPLICATES: Final = "brooq_duplicates"
 """The key in ``info`` of a dict in which the test helpers collect the topic of each job that had a duplicate, by ID."""
 SERVER_TIMEOUT_SHARE: Final = 0.9
@@ -70,9 +65,8 @@ _limited_options: Final[ContextVar[list[dict[str, Any]]]] = ContextVar("limited_
 Rows = Sequence[Any]
 Transactions = Callable[[], AbstractContextManager[Connection]]
 """Returns a context manager that yields a connection in a new transaction."""
-Guard = Callable[["SocketHandle"], AbstractContextManager[object]]
-"""Returns a context manager that aborts the socket if the block, which uses its connection, takes too long."""
-_ping_guard: Final[ContextVar[Guard | None]] = ContextVar("brooq_ping_guard", default=None)
+SocketTimeout = Callable[["SocketHandle"], AbstractContextManager[object]]
+"""Returns a context manager that aborts the given socket if the enclosed block takes too long."""
 
 
 class PrivateConnection:
@@ -356,25 +350,15 @@ def _apply_connect_limit(_dialect: Any, _record: Any, _arguments: Any, options: 
         limited.append(options)
 
 
-def check_out(engine: Engine, guard: Guard | None = None) -> Connection:
+def check_out(engine: Engine, ping_timeout: SocketTimeout | None = None) -> Connection:
     """Return a live connection from the pool of *engine*, outside a transaction.
 
-    *guard* is entered around each ping, because a connection that a firewall has dropped never responds.
+    *ping_timeout* limits this function's own ping, because a connection that a firewall has dropped never responds. It
+    does not cover the earlier ping of an engine with ``pool_pre_ping``.
     """
-    if guard is not None and "do_ping" not in vars(engine.dialect):
-        # With pool_pre_ping, the pool pings before any event or caller gets to see the connection.
-        vars(engine.dialect)["do_ping"] = partial(_guarded_ping, engine.dialect)
-    token = _ping_guard.set(guard)
-    try:
-        return _check_out(engine)
-    finally:
-        _ping_guard.reset(token)
-
-
-def _check_out(engine: Engine) -> Connection:
     connection = _connect(engine)
     try:
-        if isinstance(engine.pool, QueuePool) and not _is_usable(connection):
+        if isinstance(engine.pool, QueuePool) and not _is_usable(connection, ping_timeout):
             expire_pool(connection)
             connection.invalidate()
             connection.close()
@@ -407,7 +391,8 @@ def end_with_client(connection: Connection) -> None:
     # Unlike a query, this still lets a handler begin with SET TRANSACTION.
     setting = f"SET LOCAL client_connection_check_interval = {CLIENT_CHECK_INTERVAL}"
     dbapi = connection.dialect.loaded_dbapi
-    with _driver_cursor(connection) as cursor:
+    # The driver's cursor is faster than the Connection, and may be used inside one of its event listeners.
+    with standard_errors(connection.dialect), contextlib.closing(connection.connection.cursor()) as cursor:
         if CHECKS_CLIENT in connection.info:
             cursor.execute(setting)
             return
@@ -421,11 +406,11 @@ def end_with_client(connection: Connection) -> None:
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
 
 
-def enable_client_checks(connection: Connection, guard: Guard) -> bool:
+def enable_client_checks(connection: Connection, timeout: SocketTimeout) -> bool:
     """Like `end_with_client`, but for all later transactions of the idle *connection*. Return whether that applies.
 
     It does not if the setting could reach other clients of a pooler, replace one of the application, or be reset by a
-    listener of the pool. Only the first call for a pooled connection contacts the server, within *guard*.
+    listener of the pool. Only the first call for a pooled connection contacts the server, within *timeout*.
     """
     pool = connection.engine.pool
     if not isinstance(pool, QueuePool):
@@ -434,9 +419,9 @@ def enable_client_checks(connection: Connection, guard: Guard) -> bool:
         return False
     if _CLIENT_CHECKS_ENABLED not in connection.info:
         driver: Any = connection.connection.driver_connection
-        interval = f"{CLIENT_CHECK_INTERVAL - 1}ms"  # not the MARK_INTERVAL
+        interval = f"{CLIENT_CHECK_INTERVAL}ms"
         try:
-            with _guarding(driver, guard), standard_errors(connection.dialect), connection.begin():
+            with abort_after(timeout, driver), standard_errors(connection.dialect), connection.begin():
                 pid, current = connection.execute(client_check_interval()).one()
                 is_set = pid == _reported_pid(driver) and current in ("0", interval)
                 if is_set:
@@ -447,11 +432,6 @@ def enable_client_checks(connection: Connection, guard: Guard) -> bool:
             is_set = False  # the server cannot check its clients
         connection.info[_CLIENT_CHECKS_ENABLED] = is_set
     return bool(connection.info[_CLIENT_CHECKS_ENABLED])
-
-
-def forget_client_checks(connection: Connection) -> None:
-    """Make the next `enable_client_checks` contact the server again, because the application resets its settings."""
-    connection.info.pop(_CLIENT_CHECKS_ENABLED, None)
 
 
 def is_direct(connection: Connection) -> bool:
@@ -485,32 +465,15 @@ def _reported_pid(driver_connection: Any) -> int | None:
     return getattr(getattr(driver_connection, "info", None), "backend_pid", None)
 
 
-def mark_transaction(connection: Connection) -> bool:
-    """Call `end_with_client`, and make `has_mark` true until the transaction ends. Return False if it is simulated."""
-    if IS_SIMULATED in connection.info:
-        return False
-    end_with_client(connection)
-    if not connection.info[CHECKS_CLIENT]:  # otherwise `end_with_client` has set the mark, `MARK_INTERVAL`
-        with _driver_cursor(connection) as cursor:
-            cursor.execute(f"SET LOCAL {MARK_VARIABLE} = on")
-    return True
-
-
-@contextlib.contextmanager
-def _driver_cursor(connection: Connection) -> Iterator[Any]:
-    """Yield a cursor of the driver, which is faster than *connection* and may be used in an event listener."""
-    with standard_errors(connection.dialect), contextlib.closing(connection.connection.cursor()) as cursor:
-        yield cursor
-
-
-def _is_usable(connection: Connection) -> bool:
+def _is_usable(connection: Connection, ping_timeout: SocketTimeout | None) -> bool:
     """Return False if a pooled connection is dead, or if a ping shows that its server has become read-only."""
     if not _may_be_dead(connection.connection):
         return True
     driver = connection.connection.driver_connection
     try:
         was_read_only = is_server_read_only(driver)  # an engine for a replica keeps its connections
-        _ping(connection)
+        with abort_after(ping_timeout, driver):
+            _ping(connection)
     except Exception:  # noqa: BLE001 - asyncpg also raises errors that are not the DBAPI's
         return False
     return was_read_only or not is_server_read_only(driver)
@@ -532,21 +495,13 @@ def _ping(connection: Connection) -> None:
     connection.dialect.do_ping(dbapi_connection)
 
 
-def _guarded_ping(dialect: Dialect, dbapi_connection: Any) -> bool:
-    """Replace ``Dialect.do_ping``. Outside `check_out`, there is no guard, and this only calls the original."""
-    with _guarding(dialect.get_driver_connection(dbapi_connection), _ping_guard.get()):
-        return type(dialect).do_ping(dialect, dbapi_connection)
-
-
 @contextlib.contextmanager
-def _guarding(driver_connection: Any, guard: Guard | None) -> Iterator[None]:
-    if guard is None:
+def abort_after(timeout: SocketTimeout | None, driver_connection: Any) -> Iterator[None]:
+    """Let *timeout* abort the driver's connection while the block runs. With ``None``, the block has no time limit."""
+    if timeout is None:
         yield
         return
-    sock = None
-    with contextlib.suppress(AttributeError):  # it is closed, or the driver hides its socket
-        sock = socket_of(driver_connection)
-    with contextlib.closing(SocketHandle(sock)) as handle, guard(handle):
+    with contextlib.closing(SocketHandle(driver_connection)) as handle, timeout(handle):
         yield
 
 
@@ -560,9 +515,9 @@ class SocketHandle:
     def __init__(self, driver_connection: Any) -> None:
         self._lock = threading.Lock()
         self._fd: int | None = None
-        # Some drivers have no fileno(). A lost connection is reported by its next statement.
+        # Some drivers hide their socket. A lost connection is reported by its next statement.
         with contextlib.suppress(Exception):
-            self._fd = socket.dup(driver_connection.fileno())
+            self._fd = socket.dup(socket_of(driver_connection).fileno())
 
     def abort(self) -> bool:
         """Shut down the socket to unblock the thread that is waiting on it, and return whether that worked.
@@ -592,7 +547,7 @@ class SocketHandle:
 
 
 @contextlib.contextmanager
-def short_transaction(engine: Engine, guard: Guard | None = None) -> Iterator[Connection]:
+def short_transaction(engine: Engine, timeout: SocketTimeout | None = None) -> Iterator[Connection]:
     """Yield a connection from the pool of *engine*, in a READ COMMITTED transaction that commits at the end.
 
     After a database error the connection is closed instead of going back to the pool: it could still have settings from
@@ -600,12 +555,12 @@ def short_transaction(engine: Engine, guard: Guard | None = None) -> Iterator[Co
 
     Args:
         engine: The engine.
-        guard: Entered around the transaction, and left before the connection goes back to the pool.
+        timeout: Limits the ping and the transaction. It ends before the connection returns to the pool.
     """
     with (
         standard_errors(engine.dialect),
-        check_out(engine, guard) as connection,
-        _guarding(connection.connection.driver_connection, guard),
+        check_out(engine, timeout) as connection,
+        abort_after(timeout, connection.connection.driver_connection),
     ):
         connection.execution_options(isolation_level=READ_COMMITTED)
         try:

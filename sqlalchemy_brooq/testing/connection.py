@@ -24,7 +24,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import DUPLICATES, IS_SIMULATED, READ_COMMITTED
+from sqlalchemy_brooq.db.connection import CHECKS_CLIENT, DUPLICATES, READ_COMMITTED
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.errors import sqlstate, standard_errors
 from sqlalchemy_brooq.db.sql.testing import existing_jobs
@@ -393,12 +393,11 @@ class _VirtualConnection:
     without effect: the test's transaction has its own.
     """
 
-    __slots__ = ("_has_ended", "_has_written", "_savepoint", "_untracked_cursors", "autocommit", "shared")
+    __slots__ = ("_has_written", "_savepoint", "_untracked_cursors", "autocommit", "shared")
 
     def __init__(self, shared: SharedConnection) -> None:
         self.shared = shared
         self._savepoint: _Savepoint | None = None
-        self._has_ended = False
         self._has_written = False
         self._untracked_cursors = 0
         self.autocommit = False
@@ -443,10 +442,6 @@ class _VirtualConnection:
             self._savepoint = self.shared.savepoint()
             self._has_written, self._untracked_cursors = False, 0
 
-    def is_in_transaction(self) -> bool:
-        """Return False after a commit or rollback, like asyncpg's method. The worker uses it to detect misuse."""
-        return self._savepoint is not None or not self._has_ended
-
     def track(self, statement: str) -> None:
         """Note that *statement* is about to be executed on one of this connection's cursors."""
         self._untracked_cursors -= 1
@@ -463,7 +458,6 @@ class _VirtualConnection:
         self._raise_if_crashed()
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is not None:
-            self._has_ended = True
             self.shared.commit(savepoint)
 
     def rollback(self) -> None:
@@ -471,7 +465,6 @@ class _VirtualConnection:
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is None:
             return
-        self._has_ended = True
         if self._has_only_read or (self.autocommit and not self.shared.crashed):
             if not savepoint.discarded:
                 self.shared.commit(savepoint)
@@ -509,7 +502,7 @@ class _SharedPool(NullPool):
     def connect(self) -> PoolProxiedConnection:
         """Return a virtual connection. The worker must not set its variables there, which would count as a write."""
         connection = super().connect()
-        connection.info[IS_SIMULATED] = True
+        connection.info[CHECKS_CLIENT] = False
         connection.info[DUPLICATES] = self.shared.duplicates
         return connection
 

@@ -432,8 +432,8 @@ class Backend:
 
     @contextmanager
     def _transaction(self, timeout: timedelta | None = None) -> Iterator[Connection]:
-        guard = partial(self._client_timeout, timeout or self._timeout)
-        with limit_connect(), short_transaction(self.engine, guard) as connection:
+        client_timeout = partial(self._client_timeout, timeout or self._timeout)
+        with limit_connect(), short_transaction(self.engine, client_timeout) as connection:
             yield connection
 
     @contextmanager

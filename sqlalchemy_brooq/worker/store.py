@@ -52,14 +52,12 @@ SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
 SETTLE_AND_HOLD: Final = claim_sql.settle_and_hold()
 MARK_DONE: Final = claim_sql.mark_done()
-MARK_DONE_IF_MARKED: Final = claim_sql.mark_done(if_marked=True)
 REQUEUE_FOR_NEXT_BATCH: Final = requeue_for_next_batch()
 SETTLE_STATEMENTS: Final = (
     SETTLE,
     SETTLE_DONE,
     SETTLE_AND_HOLD,
     MARK_DONE,
-    MARK_DONE_IF_MARKED,
     REQUEUE_FOR_NEXT_BATCH,
 )
 CLAIM: Final = claim_sql.claim()
@@ -525,9 +523,9 @@ def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:
     return (available_at, job_id) if available_at.year > 1 else START
 
 
-def mark_done(connection: Connection, claim: Claim, *, if_marked: bool) -> bool:
+def mark_done(connection: Connection, claim: Claim) -> bool:
     """Try to write `SUCCESS` in the open transaction, with a cheaper statement than that of `settle_one`."""
-    return bool(connection.execute(MARK_DONE_IF_MARKED if if_marked else MARK_DONE, _fence(claim)).rowcount)
+    return bool(connection.execute(MARK_DONE, _fence(claim)).rowcount)
 
 
 def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:

@@ -20,9 +20,9 @@ def sql(statement: str, mapper: type | None = None) -> Action:
     return lambda session: session.execute(text(statement), bind_arguments={"mapper": mapper})
 
 
-def connect(url: URL, driver: str) -> Any:
+def connect(url: URL, driver: str, **options: Any) -> Any:
     create: Any = create_async_engine if "async" in driver else create_engine
-    return create(url.set(drivername=f"postgresql+{driver}"))
+    return create(url.set(drivername=f"postgresql+{driver}"), **options)
 
 
 def run_actions(
@@ -32,10 +32,11 @@ def run_actions(
     actions: Mapping[str, Action],
     *,
     in_callback: bool = False,
+    engine_options: Mapping[str, Any] | None = None,
     **session_options: Any,
 ) -> dict[str, str]:
     """Run each action in a job. Return the type of each job's error, or else its state."""
-    is_async, bind = "async" in driver, connect(engine.url, driver)
+    is_async, bind = "async" in driver, connect(engine.url, driver, **(engine_options or {}))
     factory: Any = async_sessionmaker if is_async else sessionmaker
     queue = make_queue(bind, workers=1, max_attempts=1, options={"session_factory": factory(bind, **session_options)})
 

@@ -40,8 +40,6 @@ class Case(NamedTuple):
     """The expected prefix of ``last_error``."""
     label: str = ""
     """The expected ``outcome`` label. Defaults to the state."""
-    async_state: str = ""
-    """The state after an async handler, if it differs."""
 
 
 def divide_by_zero(session: Session) -> None:
@@ -85,6 +83,10 @@ def in_open_savepoint(action: Action) -> Action:
     return act
 
 
+def steps(*actions: Action) -> Action:
+    return lambda session: [action(session) for action in actions]
+
+
 def then_write(action: Action) -> Action:
     def act(session: Session) -> None:
         action(session)
@@ -124,10 +126,8 @@ CASES: dict[str, Case] = {
     ),
     "a savepoint left open": Case(in_open_savepoint(lambda session: session.add(Note(n=2000))), "done"),
     "a savepoint of the connection left open": Case(lambda session: session.connection().begin_nested(), "done"),
-    "session.begin()": Case(lambda session: session.begin(), "dead", "InvalidRequestError: A trans"),
-    "the session as a context": Case(
-        lambda session: session.__exit__(None, None, None), "dead", "TransactionMis", async_state="failed"
-    ),
+    "session.begin()": Case(lambda session: session.begin(), "failed", "InvalidRequestError: A trans"),
+    "the session as a context": Case(lambda session: session.__exit__(None, None, None), "dead", "TransactionMis"),
     "it raises": Case(raising(ValueError("no")), "failed", "ValueError: no"),
     "SystemExit": Case(raising(SystemExit(3)), "failed", "SystemExit: 3"),
     "RetryLater": Case(raising(brooq.RetryLater(timedelta(minutes=5))), "failed", "RetryLater"),
@@ -137,12 +137,13 @@ CASES: dict[str, Case] = {
 for _name, (_target, _methods) in TARGETS.items():
     for _method in _methods:
         _action = call_method(_target, _method)
-        # An async handler's rollback may be its reaction to a transient error.
-        _case = Case(_action, "dead", "TransactionMisused", async_state="dead" if _method == "commit" else "failed")
+        _case = Case(_action, "dead", "TransactionMisused")
         if (_name, _method) == ("connection", "invalidate"):  # indistinguishable from a lost connection
             _case = _case._replace(state="failed")
         CASES[f"{_name}.{_method}()"] = _case
-        CASES[f"{_name}.{_method}(), swallowed"] = _case._replace(action=swallowing(_action))
         CASES[f"{_name}.{_method}(), swallowed, then a write"] = _case._replace(
-            action=then_write(swallowing(_action)), error=""
+            action=swallowing(then_write(swallowing(_action)))
+        )
+        CASES[f"{_name}.{_method}(), swallowed, then a signal"] = Case(
+            steps(swallowing(_action), raising(brooq.CancelJob("off"))), "canceled", "CancelJob: off"
         )

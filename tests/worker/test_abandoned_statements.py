@@ -136,9 +136,7 @@ def test_retry_gets_the_locks_of_a_timed_out_query(make_queue: MakeQueue, direct
         assert tuple(connection.execute(text(SETTINGS)).one()) == ("0", "0" if is_pooled else "250ms", "0")
 
 
-@pytest.mark.parametrize(
-    "setup", ["plain", "own setting", "reset listener", "reset by a task", "reset between", "failed task"]
-)
+@pytest.mark.parametrize("setup", ["plain", "own setting", "reset listener", "failed task", "rollback"])
 def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engine, setup: str) -> None:
     options = "-c client_connection_check_interval=1h" if setup == "own setting" else ""
     application = create_engine(engine.url, pool_size=1, max_overflow=0, connect_args={"options": options})
@@ -153,8 +151,9 @@ def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engi
     @queue.task(transactional=True)
     def work(session: Session) -> None:
         intervals.append(session.execute(text(SETTINGS)).one()[1])
-        if setup == "reset by a task":
-            session.execute(text("RESET ALL"))
+        if setup == "rollback":
+            session.rollback()
+            intervals[-1] = session.execute(text(SETTINGS)).one()[1]
         if setup == "failed task":
             raise ValueError
 
@@ -164,11 +163,8 @@ def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engi
         for _ in range(2):
             add_jobs(engine, work.job())
             eventually(all_settled(engine))
-            if setup == "reset between":
-                with application.begin() as connection:
-                    connection.execute(text("reset all"))
 
-    assert [interval in ("250ms", "251ms") for interval in intervals] == [True, True]
+    assert intervals == ["250ms", "250ms"]
     if setup == "own setting":
         with application.connect() as connection:
             assert connection.execute(text(SETTINGS)).one()[1] == "1h"

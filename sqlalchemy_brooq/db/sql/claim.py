@@ -51,7 +51,6 @@ from sqlalchemy_brooq.db.sql.common import (
     entering,
     exact_interval,
     first_rows,
-    has_mark,
     in_array,
     is_json,
     is_ready,
@@ -152,19 +151,14 @@ def settle_and_hold() -> Executable:
     return summary.add_cte(*insert_holds(settled))
 
 
-def mark_done(*, if_marked: bool = False) -> Executable:
+def mark_done() -> Executable:
     """Write one plain success, unless the job is locked or ``awaited``. The row count tells whether it was written.
 
     Unlike `settle` it has no arrays, so the server reuses its plan on the application's connections too.
     Parameters: ``worker``, ``job_id`` and ``outcome_claimed_at``.
-
-    Args:
-        if_marked: Whether to write nothing unless the transaction `has_mark`.
     """
     fence = owned(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     job = select(JOB.c.id).where(fence, JOB.c.awaited.is_not(true()))
-    if if_marked:
-        job = job.where(has_mark())
     locked = select(job.with_for_update(skip_locked=True, key_share=True).cte("locked")).scalar_subquery()
     return update(JOB).where(JOB.c.id == locked).values(state=entering(Event.DONE), updated_at=_ENDED_AT)
 

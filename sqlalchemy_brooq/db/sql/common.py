@@ -19,7 +19,6 @@ from sqlalchemy import (
     column,
     func,
     literal_column,
-    or_,
     select,
     true,
     update,
@@ -44,18 +43,8 @@ from sqlalchemy_brooq.states import (
 
 AnySelect: TypeAlias = "Select[*tuple[Any, ...]]"
 """A query with any number of columns; ``Select[Any]`` has exactly one."""
-CLIENT_CHECK_INTERVAL: Final = 251
+CLIENT_CHECK_INTERVAL: Final = 250
 """Milliseconds between a server's checks, during a statement, that its client is still connected."""
-MARK_INTERVAL: Final = f"{CLIENT_CHECK_INTERVAL}ms"
-"""The value of ``client_connection_check_interval`` that marks an attempt's transaction; see `has_mark`.
-
-Behind a pooler, that transaction sets the interval anyway, and loses the setting when it ends. A separate mark would
-cost a round trip: ``SET LOCAL`` takes one variable, not every driver can send two statements at once, and after a query
-with ``set_config()`` a handler could not begin with ``SET TRANSACTION``. The interval is not a round number, so that
-the setting of a server or a session is not mistaken for the mark.
-"""
-MARK_VARIABLE: Final = "brooq.marked"
-"""The variable that marks an attempt's transaction instead, on a server that cannot check its clients."""
 
 
 class PackedArray(TypeDecorator[Sequence[Any]]):
@@ -463,13 +452,3 @@ def set_lock_timeout(*, local: bool = True) -> Executable:
     """
     before = func.current_setting("lock_timeout").label("before")
     return select(before, func.set_config("lock_timeout", bindparam("limit", type_=Text), local))
-
-
-def has_mark() -> ColumnElement[bool]:
-    """Return whether the current transaction is still the one in which `mark_transaction` was called."""
-
-    def is_set(name: str, value: str) -> ColumnElement[bool]:
-        setting = func.current_setting(literal_column(f"'{name}'"), true())
-        return setting.is_not_distinct_from(literal_column(f"'{value}'"))
-
-    return or_(is_set("client_connection_check_interval", MARK_INTERVAL), is_set(MARK_VARIABLE, "on"))

@@ -12,7 +12,6 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
@@ -86,15 +85,13 @@ class AttemptTransaction:
                 else:
                     self._begin()
                 for callback in claim_state(self._claim).drain_callbacks():
-                    with self._guarded.guard(), ExitIfForked():
+                    with ExitIfForked():
                         _invoke_callback(callback, session)
+                    self._guarded.check()
                 self._flush()
                 if final := self._begin_settling(outcome):
                     while not self._try_commit(final):
                         time.sleep(store.LOCKED_RETRY_DELAY)
-            except Exception:
-                self._check_after_error()
-                raise
             finally:
                 self._close()
 
@@ -111,15 +108,13 @@ class AttemptTransaction:
                 else:
                     await _run_shielded(session, self._begin)
                 for callback in claim_state(self._claim).drain_callbacks():
-                    with self._guarded.guard(), ExitIfForked():
+                    with ExitIfForked():
                         await _invoke_callback(callback, session, is_async=True)
+                    self._guarded.check()
                 await _run_shielded(session, self._flush)
                 if final := self._begin_settling(outcome):
                     while not await _run_shielded(session, self._try_commit, final):  # noqa: ASYNC110
                         await asyncio.sleep(store.LOCKED_RETRY_DELAY)
-            except Exception:
-                await _run_shielded(session, self._check_after_error)
-                raise
             finally:
                 await _run_shielded(session, self._close)
 
@@ -127,13 +122,13 @@ class AttemptTransaction:
     def _calling_handler(self) -> Iterator[AttemptBatch]:
         state = claim_state(self._claim)
         state.batch = self._batch = AttemptBatch(self._claim, self._guarded.session, self._guarded.connection)
+        self._in_handler = True
         try:
-            with self._guarded.guard():
-                self._in_handler = True
-                yield self._batch
-                self._in_handler = False  # not reached if the handler raises
+            yield self._batch
         finally:
             state.batch = None
+        self._in_handler = False  # not reached if the handler raises
+        self._guarded.check()
 
     @contextlib.contextmanager
     def _settling(self, session: Session) -> Iterator[None]:
@@ -167,7 +162,7 @@ class AttemptTransaction:
 
     def _begin(self) -> None:
         with self._tracker.logins.recording():
-            self._guarded.begin(self._watch_ping)
+            self._guarded.begin(self._ping_timeout)
         self._attempt.lend_connection(self._guarded)
 
     def _begin_for_handler(self) -> None:
@@ -177,7 +172,7 @@ class AttemptTransaction:
             self._claim.check()  # raises the reason why the attempt was given up
 
     @contextlib.contextmanager
-    def _watch_ping(self, socket: SocketHandle) -> Iterator[None]:
+    def _ping_timeout(self, socket: SocketHandle) -> Iterator[None]:
         # If the ping takes longer than CONNECT_TIMEOUT, opening a new connection is quicker than waiting.
         self._attempt.watch_connection(socket, max_wait=CONNECT_TIMEOUT)
         try:
@@ -185,22 +180,8 @@ class AttemptTransaction:
         finally:
             self._attempt.forget_connection()
 
-    def _check_after_error(self) -> None:
-        """Raise `TransactionMisused` if the application ended the transaction before it failed.
-
-        The original error alone would suggest that the writes were rolled back.
-        """
-        self._attempt.watch_connection(self._guarded)
-        with contextlib.suppress(DBAPIError, PendingRollbackError):  # a failed savepoint causes the latter
-            self._guarded.check_not_ended()
-
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
-        # The worker's own statement must return within a lease. The writes below are the handler's, so the handler's
-        # timeouts apply to them.
-        self._attempt.watch_connection(self._guarded)
-        self._guarded.before_statement()
-        self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
         jobs = _chained_jobs(self._claim)
         if jobs:
@@ -213,6 +194,7 @@ class AttemptTransaction:
         while (savepoint := session.get_nested_transaction()) is not None:
             savepoint.commit()  # left open by the handler
         session.flush()
+        self._guarded.check()  # a flush runs the application's listeners
         self._guarded.check_other_binds()
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
@@ -244,11 +226,9 @@ class AttemptTransaction:
         """Write *outcome* and commit, unless the lease is lost. Return False if a locked row needs another try."""
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
         with explain_changed_settings(claim):
-            # The statement for a plain success also checks the transaction's mark, which saves a round trip.
-            if outcome is SUCCESS and store.mark_done(connection, claim, if_marked=self._guarded.is_marked):
+            if outcome is SUCCESS and store.mark_done(connection, claim):
                 written, wakes_resolver = True, False
             else:
-                self._guarded.check_not_ended()
                 written, wakes_resolver = self._write(outcome)
             if written and self._batch is not None:
                 self._batch.save()

@@ -225,9 +225,7 @@ def test_failing_callback_fails_attempt_and_rolls_back(
 
     row = run_one(harness, handle, transactional=transactional)
 
-    # An async handler's rollback may be its reaction to a transient error.
-    repeats = error == "TransactionMisused" and not (callback is rolls_back and harness.kind == "async")
-    assert row["state"] == ("dead" if repeats else "failed")
+    assert row["state"] == ("dead" if error == "TransactionMisused" else "failed")
     assert row["last_error"].startswith(error)
     assert harness.jobs("next") == []
 

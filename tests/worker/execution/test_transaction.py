@@ -53,10 +53,9 @@ def run(harness: QueueHarness, cases: dict[str, Case]) -> dict[str, tuple[Any, .
     return results
 
 
-def expected(cases: dict[str, Case], kind: str) -> dict[str, tuple[Any, ...]]:
-    states = {name: (kind == "async" and case.async_state) or case.state for name, case in cases.items()}
+def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
     return {
-        name: (states[name], case.error, case.state == "done", {case.label or states[name]: 1})
+        name: (case.state, case.error, case.state == "done", {case.label or case.state: 1})
         for name, case in cases.items()
     }
 
@@ -74,7 +73,7 @@ def expected(cases: dict[str, Case], kind: str) -> dict[str, tuple[Any, ...]]:
 def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
 
-    assert run(harness, CASES) == expected(CASES, harness.kind)
+    assert run(harness, CASES) == expected(CASES)
 
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(IDLE) == 0)

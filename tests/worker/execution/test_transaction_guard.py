@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
+import threading
+import warnings
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 from psycopg.sql import SQL
-from sqlalchemy import Engine, NullPool, create_engine, insert, select, text
+from sqlalchemy import Engine, NullPool, create_engine, event, insert, select, text
 from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
-from tests.support.queues import MakeQueue, count_rows, create_probe_table
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows, create_probe_table
 from tests.support.session_actions import WRITES, connect, run_actions, sql
-from tests.support.sync_async import MakeHarness
-from tests.support.transaction_cases import Action, Note, divide_by_zero, in_savepoint, raising, swallowing
+from tests.support.transaction_cases import Action, Note, divide_by_zero, in_savepoint, raising, steps, swallowing
+from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 pytestmark = pytest.mark.extended
 
@@ -25,51 +28,139 @@ MISUSED = "TransactionMisused"
 all_drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
 
 
-def raw_sql(statement: str) -> Action:
-    return lambda session: session.connection().connection.cursor().execute(statement)
+def begin_and_write(session: Session) -> None:
+    with session.begin():
+        session.execute(text(INSERT))
 
 
-def raw_commit(session: Session) -> None:
-    session.connection().connection.commit()
+ENDINGS: dict[str, Action] = {
+    "rollback": Session.rollback,
+    "close": Session.close,
+    "invalidate": Session.invalidate,
+    "connection.rollback": lambda session: session.connection().rollback(),
+}
+COMMITS: dict[str, Action] = {
+    "nothing": steps(),
+    "commit": Session.commit,
+    "connection.commit": lambda session: session.connection().commit(),
+    "transaction.commit": lambda session: cast("Any", session.get_transaction()).commit(),
+}
 
 
-def steps(*actions: Action) -> Action:
-    return lambda session: [action(session) for action in actions]
-
-
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-def test_transaction_ended_by_sql_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
-    create_probe_table(engine)
-    endings = ("COMMIT", "rollback", " /* comment */ end", "ABORT WORK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN")
-    rejected = {"prepare": steps(sql(INSERT), swallowing(sql("PREPARE TRANSACTION 'x'")))}
-    for ending in endings:
-        rejected[f"{ending} first"] = sql(ending)
-        rejected[f"{ending} last"] = steps(sql(INSERT), sql(ending))
-        rejected[f"{ending}, write"] = steps(sql(ending), swallowing(sql(INSERT)))
-        rejected[f"{ending}, raise"] = steps(sql(ending), raising(brooq.RetryLater("1s")))
-        rejected[f"{ending}, chain"] = steps(sql(ending), lambda _: brooq.current_claim().chain(brooq.Job("u")))
-    allowed = {
-        "savepoint": steps(sql("SAVEPOINT a"), sql(INSERT), sql("ROLLBACK TO a")),
-        "isolation": sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"),
-        "nothing": steps(),
-    }
-
-    results = run_actions(engine, make_queue, driver, rejected | allowed)
-
-    assert results == dict.fromkeys(rejected, MISUSED) | dict.fromkeys(allowed, "done")
+def work_after_ending() -> tuple[dict[str, Action], dict[str, str]]:
+    """Return actions that end the transaction, write again and try to commit, and the error that each must cause."""
+    actions = {"begin": steps(Session.rollback, begin_and_write)}
+    expected = {"begin": MISUSED}
+    for (first, ending), (second, commit) in itertools.product(ENDINGS.items(), COMMITS.items()):
+        name = f"{first}, {second}"
+        actions[name] = steps(sql(INSERT), ending, sql(INSERT), commit)
+        actions[f"{name}, raise"] = steps(sql(INSERT), ending, sql(INSERT), swallowing(commit), raising(KeyError()))
+        expected |= {name: MISUSED, f"{name}, raise": "KeyError"}
+    return actions, expected
 
 
 @all_drivers
-def test_commit_on_the_driver_is_reported_without_the_mark(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+def test_work_after_a_rollback_is_never_committed(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)
+    actions, expected = work_after_ending()
 
-    def commit_behind_the_session(session: Session) -> None:
-        result: Any = session.execute(text(INSERT))
-        result.connection.connection.commit()
+    assert run_actions(engine, make_queue, driver, actions) == expected
+    assert count_rows(engine) == 0
 
-    actions = {"return": commit_behind_the_session, "raise": steps(commit_behind_the_session, raising(KeyError()))}
 
-    assert run_actions(engine, make_queue, driver, actions) == dict.fromkeys(actions, MISUSED)
+def test_work_of_a_callback_after_a_rollback_is_never_committed(engine: Engine, make_queue: MakeQueue) -> None:
+    create_probe_table(engine)
+    actions, expected = work_after_ending()
+
+    assert run_actions(engine, make_queue, "psycopg", actions, in_callback=True) == expected
+    assert count_rows(engine) == 0
+
+
+@all_drivers
+def test_work_after_a_rollback_needs_no_second_connection_and_ignores_autocommit(
+    engine: Engine, make_queue: MakeQueue, driver: str
+) -> None:
+    create_probe_table(engine)
+    actions, expected = work_after_ending()
+    options = {"isolation_level": "AUTOCOMMIT", "pool_size": 1, "max_overflow": 0, "pool_timeout": 5}
+
+    assert run_actions(engine, make_queue, driver, actions, engine_options=options) == expected
+    assert count_rows(engine) == 0
+
+
+def test_rollback_by_a_listener_of_the_last_flush_is_reported(engine: Engine, make_queue: MakeQueue) -> None:
+    Note.metadata.create_all(engine)
+
+    def add_note(session: Session) -> None:
+        event.listen(session, "after_flush", lambda *_: session.connection().rollback())
+        session.add(Note(n=1))
+
+    with warnings.catch_warnings(action="ignore"):
+        assert run_actions(engine, make_queue, "psycopg", {"flush": add_note}) == {"flush": MISUSED}
+
+
+@pytest.mark.parametrize("rolls_back", ["before the timeout", "after the timeout"])
+def test_abandoned_handler_keeps_no_locks_of_a_later_transaction(
+    engine: Engine, make_queue: MakeQueue, rolls_back: str
+) -> None:
+    queue = make_queue(engine, max_attempts=1, attempt_timeout="1s", max_execution_timeout="1s")
+    has_tried, release = threading.Event(), threading.Event()
+
+    @queue.task(transactional=True)
+    def hang(session: Session) -> None:
+        if rolls_back == "after the timeout":
+            swallowing(sql("SELECT pg_sleep(600)"))(session)
+        session.rollback()
+        swallowing(sql("SELECT pg_advisory_xact_lock(1)"))(session)
+        has_tried.set()
+        release.wait(WAIT_TIMEOUT)
+
+    add_jobs(engine, hang.job())
+    with queue, engine.connect() as connection:
+        try:
+            assert has_tried.wait(WAIT_TIMEOUT)
+            eventually(lambda: connection.scalar(text("SELECT pg_try_advisory_xact_lock(1)")), timeout=20)
+        finally:
+            release.set()
+
+
+def test_closed_connection_of_an_abandoned_handler_is_not_aborted(engine: Engine, make_queue: MakeQueue) -> None:
+    pool = create_engine(engine.url, pool_size=1, max_overflow=0)
+    limits: dict[str, Any] = {"attempt_timeout": "1s", "max_execution_timeout": "1s"}
+    queue = make_queue(engine, options={"session_factory": sessionmaker(pool)}, max_attempts=1, **limits)
+    has_closed, release = threading.Event(), threading.Event()
+
+    @queue.task(transactional=True)
+    def hang(session: Session) -> None:
+        session.connection().close()
+        has_closed.set()
+        release.wait(WAIT_TIMEOUT)
+
+    add_jobs(engine, hang.job())
+    with queue:
+        assert has_closed.wait(WAIT_TIMEOUT)
+        with pool.connect() as connection:
+            eventually(all_settled(engine))
+            release.set()
+            assert connection.scalar(text("SELECT 1 FROM pg_sleep(0.2)")) == 1
+    pool.dispose()
+
+
+@all_drivers
+def test_handler_can_use_savepoints_settings_and_the_driver(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    create_probe_table(engine)
+    actions: dict[str, Action] = {
+        "savepoint": steps(sql("SAVEPOINT a"), sql(INSERT), sql("ROLLBACK TO a")),
+        "nested": steps(in_savepoint(sql(INSERT)), in_savepoint(divide_by_zero)),
+        "isolation": sql("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"),
+        "driver": lambda session: session.connection().connection.cursor().execute(INSERT),
+        "nothing": steps(),
+    }
+
+    results = run_actions(engine, make_queue, driver, actions, engine_options={"poolclass": NullPool})
+
+    assert results == dict.fromkeys(actions, "done")
+    assert count_rows(engine) == 2
 
 
 def test_handler_can_execute_sql_composed_by_the_driver(engine: Engine, make_queue: MakeQueue) -> None:
@@ -94,41 +185,6 @@ def test_commit_is_refused_on_every_route(engine: Engine, make_queue: MakeQueue)
 
     assert run_actions(engine, make_queue, "psycopg", actions) == dict.fromkeys(actions, MISUSED)
     assert count_rows(engine) == 0
-
-
-def test_ended_transaction_is_reported_without_client_checks(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.db.connection.CLIENT_CHECK_INTERVAL", -1)  # rejected, as on Windows
-    actions = {
-        "ended": sql("COMMIT AND CHAIN"),
-        "ended, progress": steps(sql("COMMIT AND CHAIN"), lambda _: brooq.current_claim().progress(1)),
-        "intact": sql("SELECT 1"),
-        "intact, progress": steps(sql("SELECT 1"), lambda _: brooq.current_claim().progress(1)),
-    }
-
-    assert list(run_actions(engine, make_queue, "psycopg", actions).values()) == [MISUSED, MISUSED, "done", "done"]
-
-
-@all_drivers
-def test_transaction_ended_through_driver_is_reported(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
-    create_probe_table(engine)
-    rejected = {
-        "commit": steps(sql(INSERT), raw_commit),
-        "rollback": steps(sql(INSERT), lambda session: session.connection().connection.rollback()),
-        "commit, write": steps(sql(INSERT), raw_commit, sql(INSERT)),
-        "commit, raise": steps(sql(INSERT), raw_commit, raising(brooq.RetryLater("1s"))),
-        "driver only": steps(raw_sql(INSERT), raw_commit),
-        "new transaction": steps(sql(INSERT), raw_sql("ROLLBACK AND CHAIN")),
-    }
-    others = {
-        "write": steps(raw_sql(INSERT), sql("SET LOCAL timezone = 'Asia/Tokyo'"), in_savepoint(divide_by_zero)),
-        "raise": steps(raw_sql(INSERT), swallowing(divide_by_zero), raising(KeyError())),
-    }
-
-    results = run_actions(engine, make_queue, driver, rejected | others)
-
-    assert results == dict.fromkeys(rejected, MISUSED) | {"write": "done", "raise": "KeyError"}
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
@@ -164,37 +220,12 @@ def test_commit_does_not_hide_write_to_second_database(
             sql("WITH added AS (INSERT INTO note (n) VALUES (1) RETURNING n) TABLE added", Note),
             lambda session: session.connection(bind_arguments={"mapper": Note}).commit(),
         ),
-        "text": steps(
-            sql("WITH added AS (INSERT INTO note (n) VALUES (2) RETURNING n) TABLE added", Note), sql("COMMIT", Note)
-        ),
     }
 
     results = run_actions(engine, make_queue, driver, actions, binds={Note: connect(empty_engine.url, driver)})
 
     assert results == dict.fromkeys(actions, MISUSED)
-    with empty_engine.connect() as connection:
-        assert connection.scalars(select(Note.n)).all() == [2]  # SQL text is only detected
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "rolls_back"), [("sync", False), ("sync", True), ("async", True)], indirect=["make_harness"]
-)
-def test_committed_writes_are_not_repeated_after_an_exception(make_harness: MakeHarness, rolls_back: bool) -> None:
-    def handle(_: brooq.Claim, session: Session) -> None:
-        try:
-            steps(sql(INSERT), sql("COMMIT"), raising(ConnectionError()))(session)
-        finally:
-            if rolls_back:
-                session.rollback()
-
-    harness = make_harness()
-    create_probe_table(harness.engine)
-    harness.transactional("t", handle)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    row = harness.wait_for_state(job_id, "dead")
-    assert (row["attempts"], count_rows(harness.engine, "probe")) == (1, 1)
+    assert count_rows(empty_engine, "note") == 0
 
 
 def test_callback_cannot_write_to_sqlite(engine: Engine, make_queue: MakeQueue, tmp_path: Path) -> None:
@@ -212,7 +243,8 @@ def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue)
     create_probe_table(engine)
     Note.metadata.create_all(engine)
     other = create_engine(engine.url, poolclass=NullPool)
-    endings = [sql(f"{INSERT}; COMMIT"), steps(sql(INSERT), raw_commit), steps(raw_sql(INSERT), raw_commit)]
+    endings = [sql(f"{INSERT}; COMMIT"), *work_after_ending()[0].values()]
+    expected = [MISUSED, *work_after_ending()[1].values(), *[MISUSED] * len(WRITES), ""]
     actions = [*endings, *WRITES.values(), sql("TABLE note", Note)]
     queue = make_queue(engine, max_attempts=1, options={"session_factory": sessionmaker(engine, binds={Note: other})})
 
@@ -224,5 +256,5 @@ def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue)
         session.add_all(brooq.Job("t", n) for n in range(len(actions)))
         records = testing.drain(session, queue)
 
-    assert [(record.error or "").partition(":")[0] for record in records] == [MISUSED] * (len(actions) - 1) + [""]
+    assert [(record.error or "").partition(":")[0] for record in records] == expected
     assert count_rows(engine) == 0

@@ -105,11 +105,9 @@ def test_unresponsive_server_does_not_hold_slot(engine: Engine, make_queue: Make
     assert job_row(engine, job_id)["last_error"].startswith("MaxExecutionExceeded: ")
 
 
-@pytest.mark.parametrize(
-    ("driver", "pre_ping"), [("psycopg", False), ("psycopg2", True), ("psycopg_async", True), ("asyncpg", False)]
-)
+@pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
 def test_silently_dropped_connection_is_replaced(
-    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, driver: str, *, pre_ping: bool
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, driver: str
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.worker.execution.transaction.CONNECT_TIMEOUT", 1)
     monkeypatch.setattr("sqlalchemy_brooq.db.connection.PING_AFTER", 0)
@@ -118,7 +116,7 @@ def test_silently_dropped_connection_is_replaced(
         pass
 
     async def main(url: URL, drop: Callable[[], None]) -> None:
-        pooled: Any = (create_async_engine if "async" in driver else create_engine)(url, pool_pre_ping=pre_ping)
+        pooled: Any = (create_async_engine if "async" in driver else create_engine)(url)
         queue = make_queue(pooled, options={"worker_engine": engine}, lease="10m", attempt_timeout="5m")
         queue.register("t", async_handler if "async" in driver else lambda claim, session: None, transactional=True)
         async with queue:
