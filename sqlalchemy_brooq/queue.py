@@ -35,6 +35,7 @@ from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.models.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.producer.results import ResultPoller
 from sqlalchemy_brooq.runtime.group import QueueGroup, describe_health
 from sqlalchemy_brooq.runtime.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator
 from sqlalchemy_brooq.runtime.lifecycle import QueueState
@@ -446,7 +447,7 @@ class Queue:
             TimeoutError: The job has not ended in time. It is not canceled.
             LifecycleError: The queue has an ``AsyncEngine``, and the caller is not a sync task: use `aresult`.
         """
-        poller = api.ResultPoller(self._state.engine_for_sync_call("result"), job_id, timeout)
+        poller = ResultPoller(self._state.engine_for_sync_call("result"), job_id, timeout)
         while (delay := poller.poll()) is not None:
             time.sleep(delay)
         return poller.result
@@ -454,7 +455,7 @@ class Queue:
     async def aresult(self, job_id: UUID | str, timeout: DurationLike | float = "30s") -> Any:  # noqa: ASYNC109
         """Like `result`, without blocking the event loop, for either kind of engine."""
         engine = self._state.engine_for_async_call()
-        poller = api.ResultPoller(sync_engine(engine), job_id, timeout)
+        poller = ResultPoller(sync_engine(engine), job_id, timeout)
         while (delay := await _run_blocking(engine, poller.poll)) is not None:  # noqa: ASYNC110
             await asyncio.sleep(delay)
         return poller.result

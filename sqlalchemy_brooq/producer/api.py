@@ -3,12 +3,11 @@
 They run in the transaction of the application's session or connection. Arguments are validated before any SQL is sent,
 so invalid input never aborts that transaction. The async functions call the sync ones through ``run_sync()``.
 
-`enqueue_and_commit` and `ResultPoller` serve the methods of `Queue`, and use transactions of their own.
+Only `enqueue_and_commit`, which serves `Queue.enqueue`, uses a transaction of its own.
 """
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -17,20 +16,20 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Dialect, Engine
+from sqlalchemy import Connection, Dialect
 from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, check_out
+from sqlalchemy_brooq.db.connection import READ_COMMITTED
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
-from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job, find_outcome
+from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job
 from sqlalchemy_brooq.db.sql.holds import end_holds
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound, JobUnsuccessful, ResultUnavailable, mark_misuse
+from sqlalchemy_brooq.errors import BrooqError, JobNotFound, mark_misuse
 from sqlalchemy_brooq.models import (
     Job,
     parents_of,
@@ -46,12 +45,11 @@ from sqlalchemy_brooq.models.topics import TopicLike
 from sqlalchemy_brooq.payload import encode_payload
 from sqlalchemy_brooq.producer import insert, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.orm import after_commit, extensions
+from sqlalchemy_brooq.producer.orm import after_commit, binds, extensions
 from sqlalchemy_brooq.producer.orm import session as orm
 from sqlalchemy_brooq.producer.replays import find_latest_copy, replay_one
 from sqlalchemy_brooq.states import TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util.compat import has_application_listener
-from sqlalchemy_brooq.util.durations import DurationLike, parse_timeout
 
 SessionLike: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncSessionLike: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
@@ -63,9 +61,6 @@ MAX_CHUNK_CHARS: Final = 2**20
 """How many characters of payload `enqueue_many` reads before it writes. The Python objects are many times larger."""
 
 _defaults_to_read_committed: Final[WeakKeyDictionary[Dialect, bool]] = WeakKeyDictionary()
-
-_MIN_POLL_INTERVAL: Final = 0.005
-_MAX_POLL_INTERVAL: Final = 0.5
 
 
 def enqueue(session: SessionLike, job: Job) -> Enqueued:
@@ -136,12 +131,12 @@ def enqueue_many(session: SessionLike, jobs: Iterable[Job]) -> list[Enqueued]:
     inserted: defaultdict[Connection, list[Enqueued]] = defaultdict(list)
     results: list[Enqueued] = []
 
-    def write(chunk: list[Job], rows: orm.IndexedRows) -> list[Enqueued]:
+    def write(chunk: list[Job], rows: binds.IndexedRows) -> list[Enqueued]:
         extensions.announce_write(target)
         by_index = _enqueue_attached(target, chunk, rows)
         for index in by_index:
             rows.pop(index, None)
-        for connection, group in orm.group_by_connection(target, rows).items():
+        for connection, group in binds.group_by_connection(target, rows).items():
             written = insert.insert_transient(connection, list(group.values()), changes[connection])
             changes[connection].find_table(connection)
             inserted[connection] += written
@@ -290,7 +285,7 @@ def send(session: SessionLike, job_id: UUID | str, name: str, value: Any = None)
     job_id, name = parse_job_id(job_id), validate_name(name, "message")
     extensions.announce_write(target)
     connection, _ = orm.locate(target, job_id)
-    encoded = encode_payload(value, orm.get_serializer(connection), "the message")
+    encoded = encode_payload(value, binds.get_serializer(connection), "the message")
     is_stored = None
     while is_stored is None:  # the job has ended since it was found, and may have a copy by now
         job = find_latest_copy(connection, job_id)
@@ -328,7 +323,7 @@ def pause(session: SessionLike, topic: TopicLike, *, by: str | None = None, reas
     target, topic = resolve_session("pause", session), validate_topic(topic)
     attribution = validate_attribution(by, reason)
     extensions.announce_write(target)
-    connection = orm.get_connection(target)
+    connection = binds.get_connection(target)
     use_tables(connection.dialect)
     return connection.scalar(pause_topic(topic, attribution.by, attribution.reason)) is not None
 
@@ -344,7 +339,7 @@ def resume(session: SessionLike, topic: TopicLike) -> bool:
     """
     target, topic = resolve_session("resume", session), validate_topic(topic)
     extensions.announce_write(target)
-    connection = orm.get_connection(target)
+    connection = binds.get_connection(target)
     was_paused = connection.scalar(resume_topic(topic)) is not None
     was_held = bool(connection.scalar(end_holds(topic)))
     if was_paused or was_held:
@@ -393,7 +388,7 @@ def change_limits(
     topic = validate_topic(topic)
     validate_override(limits)
     extensions.announce_write(target)
-    connection = orm.get_connection(target)
+    connection = binds.get_connection(target)
     use_tables(connection.dialect)
     if any(limits.values()):
         changed = connection.scalar(overrides_sql.set_values(topic, limits, attribution))
@@ -486,38 +481,6 @@ def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
     return result
 
 
-class ResultPoller:
-    """Reads the state of a job, each time in a new transaction. Arguments and errors are those of `Queue.result`.
-
-    It polls, because a notification would cost every job and miss plain SQL.
-    """
-
-    def __init__(self, engine: Engine, job_id: UUID | str, timeout: DurationLike | float) -> None:
-        self._engine = engine
-        self._job_id = parse_job_id(job_id)
-        self._timeout = parse_timeout(timeout)
-        self._started = time.monotonic()
-        self.result: Any = None
-
-    def poll(self) -> float | None:
-        """Return the seconds until the next poll, or ``None`` if the job is done and `result` is set."""
-        with check_out(self._engine) as connection:
-            row = connection.execute(find_outcome(), {"job_id": self._job_id}).first()
-        if row is None:
-            raise JobNotFound(self._job_id)
-        if row.state == JobState.DONE:
-            if row.result_dropped:
-                raise ResultUnavailable(self._job_id)
-            self.result = row.result
-            return None
-        if row.state in TERMINAL:
-            raise JobUnsuccessful(self._job_id, JobState(row.state), row.last_error)
-        elapsed = time.monotonic() - self._started
-        if elapsed >= self._timeout:
-            raise TimeoutError(f"job {self._job_id} is still {row.state} after {self._timeout:g} s")
-        return min(max(elapsed / 10, _MIN_POLL_INTERVAL), _MAX_POLL_INTERVAL, self._timeout - elapsed)
-
-
 def resolve_session(caller: str, session: SessionLike) -> Session | Connection:
     """Return *session* as a ``Session`` or ``Connection``, or raise a ``TypeError`` that names *caller*."""
     if isinstance(session, scoped_session):
@@ -558,12 +521,12 @@ def _require_job(caller: str, job: object) -> Job:
 def _enqueue_on_connection(connection: Connection, job: Job, changes: JobChanges) -> Enqueued:
     if identity := instance_state(job).identity:
         return Enqueued(identity[0], created=False)
-    return insert.insert_transient(connection, [insert.prepare(job, orm.get_serializer(connection))], changes)[0]
+    return insert.insert_transient(connection, [insert.prepare(job, binds.get_serializer(connection))], changes)[0]
 
 
-def _read_chunks(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], orm.IndexedRows]]:
+def _read_chunks(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], binds.IndexedRows]]:
     """Yield *jobs* in chunks, with the validated rows of the transient jobs. A session validates its own jobs."""
-    prepare = orm.get_preparer(target)
+    prepare = binds.get_preparer(target)
     chunk: list[Job] = []
     rows, chars = {}, 0
     for job in jobs:
@@ -584,7 +547,7 @@ def _is_attached(target: Session | Connection, job: Job) -> bool:
     return state.key is not None or (state.session_id is not None and isinstance(target, Session))
 
 
-def _enqueue_attached(target: Session | Connection, chunk: list[Job], rows: orm.IndexedRows) -> dict[int, Enqueued]:
+def _enqueue_attached(target: Session | Connection, chunk: list[Job], rows: binds.IndexedRows) -> dict[int, Enqueued]:
     """Autoflush, and enqueue the jobs that have a row or belong to a session. Return their results by index."""
     created = orm.insert_pending(target, chunk) if isinstance(target, Session) else set()
     # Checked again, because the iterable may add a job to the session after yielding it.
@@ -598,7 +561,10 @@ def _enqueue_attached(target: Session | Connection, chunk: list[Job], rows: orm.
 
 
 def _reconnect(target: Session | Connection, connection: Connection) -> Connection:
-    """Return the current connection to the database of *connection*. The iterable may have committed the session."""
+    """Return the connection that *target* now has to the same database as *connection*.
+
+    The generator that was passed to `enqueue_many` may have committed the session, which closes its connections.
+    """
     bind = connection.engine if connection.closed else connection
     return target.connection(bind_arguments={"bind": bind}) if isinstance(target, Session) else target
 

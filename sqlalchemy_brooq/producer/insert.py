@@ -43,9 +43,10 @@ from sqlalchemy_brooq.models import (
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import graph
+from sqlalchemy_brooq.producer.copy import COPY_DRIVERS, IncompleteCopyError, copy_jobs
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
-from sqlalchemy_brooq.util.compat import await_, json_serializer
+from sqlalchemy_brooq.util.compat import json_serializer
 from sqlalchemy_brooq.util.uuid7 import new_id
 
 MAX_TRIES: Final = 50
@@ -54,7 +55,6 @@ COPY_THRESHOLD: Final = 100
 """The number of rows at which COPY, including its savepoint, becomes faster than INSERT."""
 DEFAULT_MAX_AGE: Final = timedelta(seconds=1)
 """The age at which a debounced job without a ``delay`` or ``max_delay`` counts as overdue."""
-_COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
 _EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(BASIC_COLUMNS)
@@ -75,7 +75,7 @@ class InsertParams(NamedTuple):
     extra: Mapping[str, Any]
     """The values that most jobs lack, such as ``delay``, and the columns other than `BASIC_COLUMNS`."""
     parents: Mapping[UUID, bool] | None = None
-    """The final ids of the job's parents, and whether each is required. `insert_graph` fills them in."""
+    """The final ids of the job's parents, and whether each is required. `insert_with_ancestors` fills them in."""
 
 
 class InsertResult(NamedTuple):
@@ -136,10 +136,12 @@ def prepare(job: Job, serializer: Serializer | None) -> InsertParams:
     )
 
 
-def insert_graph(
+def insert_with_ancestors(
     connection: Connection, rows: Sequence[InsertParams], changes: JobChanges, **options: bool
 ) -> list[tuple[InsertParams, InsertResult]]:
-    """Insert *rows* and their new ancestors, and count them in *changes*. The *options* are those of `insert_rows`.
+    """Insert *rows* and their ancestors that were never enqueued, and record the new jobs in *changes*.
+
+    The *options* are passed to `_insert_in_lock_order`.
 
     Returns:
         Each of *rows* with its result, followed by the ancestors.
@@ -151,12 +153,12 @@ def insert_graph(
         SchemaMismatch: A table or column is missing.
     """
     try:
-        rows = complete_graph(connection, rows)
+        rows = validate_with_ancestors(connection, rows)
         if _has_children(rows):
             results = _insert_parents_first(connection, rows, options)
             changes.wakes_resolver = True
         else:
-            results = insert_rows(connection, rows, **options)
+            results = _insert_in_lock_order(connection, rows, **options)
     except DBAPIError as error:
         raise_if_outdated(connection, error)
         raise
@@ -173,15 +175,18 @@ def insert_graph(
 
 
 def _needs_no_wakeup(row: InsertParams) -> bool:
-    """Return whether the job is due so late that the searches after a notification could not find it."""
+    """Return whether the job starts at least a second from now, so that a notified worker would not find it ready."""
     delay, available_at = row.extra.get("delay"), row.extra.get("available_at")
     if isinstance(available_at, datetime):
         return available_at > datetime.now(UTC) + _MIN_SCHEDULED_DELAY
     return delay is not None and delay >= _MIN_SCHEDULED_DELAY
 
 
-def complete_graph(connection: Connection, rows: Sequence[InsertParams]) -> Sequence[InsertParams]:
-    """Return *rows* and their new ancestors, or raise the errors of `insert_graph`. Nothing is written."""
+def validate_with_ancestors(connection: Connection, rows: Sequence[InsertParams]) -> Sequence[InsertParams]:
+    """Return *rows* followed by their ancestors that were never enqueued. Nothing is written.
+
+    Raises the same `InvalidJob` and `JobNotFound` as `insert_with_ancestors`.
+    """
     if _has_children(rows):
         ancestors = graph.cascade(connection, [row.job for row in rows])
         rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
@@ -210,7 +215,7 @@ def _reject_own_key(connection: Connection, rows: Sequence[InsertParams]) -> Non
         )
 
 
-def insert_rows(
+def _insert_in_lock_order(
     connection: Connection, rows: Sequence[InsertParams], *, timestamps: bool = False, load_existing: bool = False
 ) -> list[InsertResult]:
     """Insert the *rows* that do not exist yet, and return one result for each, in the same order.
@@ -235,9 +240,9 @@ def insert_rows(
 
 
 def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: JobChanges) -> list[Enqueued]:
-    """Insert jobs whose objects stay transient, with COPY or `insert_graph`, and set their ``id`` and ``created``."""
+    """Insert jobs without adding them to a session, and set their ``id`` and ``created``. Use COPY where possible."""
     copied = _try_copy(connection, rows)
-    inserted = insert_graph(connection, [row for row in rows if row.job not in copied], changes)
+    inserted = insert_with_ancestors(connection, [row for row in rows if row.job not in copied], changes)
     for row in copied.values():
         row.job.__dict__["created"] = True  # a transient object needs no change tracking
         changes.count(row.topic, created=True)
@@ -285,7 +290,7 @@ def _extra_values(values: Mapping[str, Any]) -> dict[str, Any]:
 def _insert_parents_first(
     connection: Connection, rows: Sequence[InsertParams], options: Mapping[str, bool]
 ) -> list[InsertResult]:
-    """Insert *rows* like `insert_rows`, but each parent before its children.
+    """Insert *rows* like `_insert_in_lock_order`, but each parent before its children.
 
     A parent with a conflict key may be a duplicate, so its children go into a later statement, when its id is known.
     """
@@ -302,18 +307,22 @@ def _insert_parents_first(
     parent_ids = set().union(*parents.values())
     for group in groups:
         linked = [row._replace(parents=graph.parent_ids(row.job, final_ids)) for row in group.values()]
-        results |= _insert_and_keep(connection, linked, parent_ids, options)
+        results |= _insert_and_lock_parents(connection, linked, parent_ids, options)
         final_ids |= {job_id: results[job_id].id for job_id in group}
     return [results[row.id] if by_id[row.id] is row else results[row.id]._replace(created=False) for row in rows]
 
 
-def _insert_and_keep(
+def _insert_and_lock_parents(
     connection: Connection, rows: Sequence[InsertParams], parent_ids: Collection[UUID], options: Mapping[str, bool]
 ) -> dict[UUID, InsertResult]:
-    """Insert *rows*. If a parent is a duplicate, keep retention from deleting the existing row."""
+    """Insert *rows*, and lock the existing jobs that turn out to stand in for a parent with the same key.
+
+    The lock keeps retention from deleting such a job before its children commit. If the job was deleted before it could
+    be locked, the parent is inserted after all.
+    """
     results: dict[UUID, InsertResult] = {}
     for _ in range(MAX_TRIES):
-        results.update(zip((row.id for row in rows), insert_rows(connection, rows, **options), strict=True))
+        results.update(zip((row.id for row in rows), _insert_in_lock_order(connection, rows, **options), strict=True))
         duplicates = [row for row in rows if row.id in parent_ids and not results[row.id].created]
         kept = graph.keep_parents(connection, [results[row.id].id for row in duplicates])
         rows = [row for row in duplicates if results[row.id].id not in kept]  # deleted since they were found
@@ -323,15 +332,16 @@ def _insert_and_keep(
 
 
 def _lock_order(row: InsertParams) -> tuple[str, ...]:
-    """Sort the rows that have a conflict key last, by topic, key and the kind of key."""
+    """Return the sort key for inserting: rows without a conflict key first, then by topic, key and kind of key."""
     return (conflict_key(row.job) or ()) if row.extra else ()
 
 
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:
     """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts.
 
-    A row without that key gets one too if its parent has got one, and so do all later rows of its topic. The remaining
-    rows keep the default, which is the start of the transaction.
+    FIFO topics run in the order of ``created_at``, and a parent must sort before its children. So a row without a
+    concurrency key also gets a timestamp if its parent has received a timestamp, as do all later rows of its topic. The
+    remaining rows keep the column's default, which is the start of the transaction.
     """
     if len(rows) == 1 or not any("concurrency_key" in row.extra for row in rows):
         return rows
@@ -379,13 +389,14 @@ def _split_statements(rows: Sequence[InsertParams]) -> Iterator[Sequence[InsertP
 def _insert_or_find(
     connection: Connection, rows: Sequence[InsertParams], timestamps: bool, load_existing: bool
 ) -> dict[UUID, InsertResult]:
-    """Insert *rows* and look up the conflicting ones. Retry if a conflicting row gives up its key in between.
+    """Insert *rows*. For each row that conflicts with an existing job, return that job instead.
 
-    A row whose unique key was given up is retried at most once, because short jobs could give it up in every try. It is
-    not retried at all if other rows were inserted, because locking keys out of order could deadlock. Its result is then
-    the job that held the key during the insert, and has ended since.
+    The existing job may be deleted or finish between the INSERT and the lookup. Its key is then free, and the INSERT is
+    repeated. For a unique key this happens at most once, because short jobs could take and free the key in every try.
+    It does not happen if other rows were inserted, because locking keys out of order could deadlock. The result is then
+    the finished job that had the key during the INSERT.
 
-    An expired job that holds a unique key will never run, so it is canceled to free the key.
+    An expired job with a unique key will never run, so it is canceled to free the key.
     """
     results: dict[UUID, InsertResult] = {}
 
@@ -397,7 +408,7 @@ def _insert_or_find(
 
     for tries in range(MAX_TRIES):
         is_retry = tries > 0
-        results.update(_write(connection, rows, timestamps))
+        results.update(_execute_statement(connection, rows, timestamps))
         if rows := [row for row in rows if row.id not in results]:
             keys = [key for key in sql.LOOKUP_KEYS if any(key in row.extra for row in rows)]
             found = find(sql.find_jobs(*keys, all_columns=load_existing), rows, keys)
@@ -413,15 +424,12 @@ def _insert_or_find(
     raise BrooqError(f"could not insert or find job {rows[0].id} of topic {rows[0].topic} {CONFLICT_HINT}")
 
 
-def _write(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> dict[UUID, InsertResult]:
-    """Insert or debounce the *rows* of one statement. A row that is skipped because of a conflict has no result."""
+def _execute_statement(
+    connection: Connection, rows: Sequence[InsertParams], timestamps: bool
+) -> dict[UUID, InsertResult]:
+    """Build and execute the INSERT for *rows*. A row that is skipped because of a conflict has no result."""
     if "debounce_key" in rows[0].extra:
         return _debounce(connection, rows[0])
-    return {new[0]: InsertResult(new[0], True, *new[1:]) for new in _execute_insert(connection, rows, timestamps)}
-
-
-def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timestamps: bool) -> Sequence[Sequence[Any]]:
-    """Insert *rows*, and return the result of `sql.insert_jobs`."""
     edges = [(row.id, *parent, n) for row in rows if row.parents for n, parent in enumerate(row.parents.items())]
     if len(rows) > 1:
         arrays = _to_arrays(rows, (name for name in BASIC_COLUMNS if name != "payload"))
@@ -434,7 +442,8 @@ def _execute_insert(connection: Connection, rows: Sequence[InsertParams], timest
         statement = sql.insert_job(*sorted(parameters), timestamps=timestamps)
     if edges:
         parameters |= edge_parameters(edges)
-    return connection.execute(with_new_edges(statement) if edges else statement, parameters).all()
+    inserted = connection.execute(with_new_edges(statement) if edges else statement, parameters).all()
+    return {new[0]: InsertResult(new[0], True, *new[1:]) for new in inserted}
 
 
 def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:
@@ -460,7 +469,10 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
 
 
 def _clear_debounce_key(connection: Connection, job_id: UUID) -> bool:
-    """Remove the key of a starved job, unless its topic is known to be paused. Return whether the key was removed."""
+    """Remove the debounce key of an overdue job, so that producers stop locking it. Return whether this was done.
+
+    The job keeps its key if its topic is paused, because it could not run anyway.
+    """
     sees_pauses = _is_granted(connection, "SELECT", PAUSE.name)
     return connection.scalar(sql.clear_debounce_key(unless_paused=sees_pauses), {"job_id": job_id}) is not None
 
@@ -499,10 +511,6 @@ def _to_array(rows: Sequence[InsertParams], name: str) -> list[Any]:
     return [row.extra.get(name) for row in rows]
 
 
-class _IncompleteCopyError(Exception):
-    """A trigger skipped some of the copied rows."""
-
-
 def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job, InsertParams]:
     """Write the rows that COPY can handle, if there are enough of them. Return the written rows by job.
 
@@ -510,7 +518,7 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
     written then, and the caller falls back to INSERT, which succeeds or raises a regular SQLAlchemy error.
     """
     basic = {row.job: row for row in rows if not row.extra}
-    if len(basic) < COPY_THRESHOLD or connection.dialect.driver not in _COPY_DRIVERS:
+    if len(basic) < COPY_THRESHOLD or connection.dialect.driver not in COPY_DRIVERS:
         return {}
     # Use INSERT for a graph, which must be validated before any write, and for repeated ids, where the first row wins.
     if _has_children(rows) or len({row.id.int for row in rows}) < len(rows):
@@ -520,53 +528,7 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
 
     try:
         with savepoint(connection):
-            _copy(connection, list(basic.values()))
-    except (psycopg.Error, UnicodeError, _IncompleteCopyError):
+            copy_jobs(connection, [(row.id, row.topic, row.priority, row.payload, row.meta) for row in basic.values()])
+    except (psycopg.Error, UnicodeError, IncompleteCopyError):
         return {}
     return basic
-
-
-def _copy(connection: Connection, rows: Sequence[InsertParams]) -> None:
-    statement = sql.copy_jobs(translated_schema(connection))
-    arguments = connection.connection.driver_connection, statement, _format_chunks(rows)
-    try:
-        count = await_(_copy_async(*arguments)) if connection.dialect.is_async else _copy_sync(*arguments)
-    except BaseException as error:
-        if not isinstance(error, Exception):
-            # A canceled task or Ctrl-C. The server may still be busy with the COPY, so the connection is unusable.
-            connection.invalidate(error)
-        raise
-    if count != len(rows):
-        raise _IncompleteCopyError
-
-
-def _copy_sync(driver_connection: Any, statement: str, chunks: Iterable[str]) -> int:
-    with driver_connection.cursor() as cursor:
-        with cursor.copy(statement) as copy:
-            for chunk in chunks:
-                copy.write(chunk)
-        return int(cursor.rowcount)
-
-
-async def _copy_async(driver_connection: Any, statement: str, chunks: Iterable[str]) -> int:
-    async with driver_connection.cursor() as cursor:
-        async with cursor.copy(statement) as copy:
-            for chunk in chunks:
-                await copy.write(chunk)
-        return int(cursor.rowcount)
-
-
-def _format_chunks(rows: Sequence[InsertParams]) -> Iterator[str]:
-    """Yield *rows* in COPY's text format. The server reads one chunk while the next is being built."""
-    for start in range(0, len(rows), _MAX_STATEMENT_ROWS):
-        yield "".join(map(_format_row, rows[start : start + _MAX_STATEMENT_ROWS]))
-
-
-def _format_row(row: InsertParams) -> str:
-    meta = r"\N" if row.meta is None else _escape(row.meta)
-    return f"{row.id.hex}\t{row.topic}\t{row.priority}\t{_escape(row.payload)}\t{meta}\n"
-
-
-def _escape(document: str) -> str:
-    # A custom serializer may indent the document with tabs and line breaks.
-    return document.replace("\\", r"\\").replace("\t", r"\t").replace("\n", r"\n").replace("\r", r"\r")

@@ -48,7 +48,7 @@ class JobChanges:
     topics: set[str] = field(default_factory=set)
     """The topics whose workers should look for jobs."""
     owners: set[str] = field(default_factory=set)
-    """The workers that hold the leases of the canceled jobs."""
+    """The workers that own the canceled jobs, and must interrupt their handlers."""
     wakes_resolver: bool = False
     """Whether the resolver has work: some of the new jobs have parents, or a message was sent."""
     tables: set[int] = field(default_factory=set)
@@ -170,7 +170,10 @@ class _ConnectionState:
         self._savepoints: list[int] = []
         """The length of `_changes` at the start of each open savepoint."""
         self._untracked_start = 0
-        """The length of `_changes` to return to if a savepoint that is older than the listeners is rolled back."""
+        """The length of `_changes` when the savepoint listeners were registered.
+
+        The start of a savepoint that was already open was not seen. Its rollback undoes the changes from here on.
+        """
 
     def add(self, connection: Connection, changes: JobChanges) -> None:
         """Add *changes*, and register the listeners that the current transaction needs.

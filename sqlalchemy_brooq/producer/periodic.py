@@ -29,7 +29,7 @@ from sqlalchemy_brooq.util.ticks import Ticks
 
 ERROR_RETRY_DELAY: Final = timedelta(minutes=1)
 MIN_CATCH_UP: Final = timedelta(seconds=1)
-"""The lower limit of ``catch_up``. Every tick is fired slightly late, which must not count as missing it."""
+"""The lower limit of ``catch_up``. Every tick fires slightly late, and must not be dropped as missed for that."""
 _DEFAULT_CATCH_UP: Final = HandlerOptions().catch_up
 
 

@@ -29,7 +29,7 @@ _MAX_STATEMENT_JOBS: Final = 500
 
 
 class LatestCopy(NamedTuple):
-    """The last job in a line of replays."""
+    """The newest replay of a job: if A was replayed as B, and B as C, this is C."""
 
     id: UUID
     has_ended: bool
@@ -135,7 +135,7 @@ def find_latest_copy(connection: Connection, job_id: UUID) -> LatestCopy | None:
 def follow_replays(connection: Connection, ids: Collection[UUID]) -> set[UUID]:
     """Replace the dead and canceled parents of the locked jobs *ids* with their latest copies.
 
-    The replay of a parent updates the children that its transaction can see. This function is for the children that
+    A replay moves the existing children to the copy of their parent. This function does the same for the children that
     were enqueued during or after the replay.
 
     Returns:

@@ -25,7 +25,7 @@ from sqlalchemy_brooq.models import Job, parse_job_id
 from sqlalchemy_brooq.models.topics import HasTopic, TopicLike, topic_of
 from sqlalchemy_brooq.producer import api
 from sqlalchemy_brooq.producer.api import AsyncSessionLike, SessionLike
-from sqlalchemy_brooq.producer.orm.session import get_connection
+from sqlalchemy_brooq.producer.orm.binds import get_connection
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.runtime.lifecycle import running_queue
 from sqlalchemy_brooq.runtime.lifespans import Lifespans

@@ -19,7 +19,7 @@ from sqlalchemy_brooq.db.schema import raise_if_outdated
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.producer import periodic
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.orm.session import get_connection
+from sqlalchemy_brooq.producer.orm.binds import get_connection
 from sqlalchemy_brooq.schedules import Declaration
 
 declared: Final[WeakKeyDictionary[Session | Connection, Mapping[str, Declaration]]] = WeakKeyDictionary()

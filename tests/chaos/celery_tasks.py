@@ -50,9 +50,11 @@ _UNSTARTED: Final = f"task_loss JOIN task_job ON id = job_id WHERE loss = '{BEFO
 CELERY_VIOLATIONS: Final = {
     "tasks without acks_late that started twice": f"{_REPEATED_STARTS} WHERE topic = '{EARLY_TASK}'",
     # A worker can die between marking the start and calling the task, so task_start cannot tell which had started.
-    "Celery jobs that failed, unless a task without acks_late was lost after its start": (
-        f"job WHERE topic IN {CELERY_TOPICS} AND state <> 'done' AND (topic = '{EARLY_TASK}' AND state = 'dead'"
-        " AND last_error ~ '^WorkerLostError' AND meta -> 'celery_started' = 'true') IS NOT TRUE"
+    "Celery jobs that failed, unless a task was lost after its start: once, or three times with acks_late": (
+        f"job WHERE topic IN {CELERY_TOPICS} AND state <> 'done' AND (state = 'dead'"
+        " AND last_error ~ '^WorkerLostError' AND meta -> 'celery_started' = 'true'"
+        f" AND (topic = '{EARLY_TASK}' OR topic = '{LATE_TASK}' AND requeues >= 3"
+        " AND meta -> 'celery_crashes' = '2')) IS NOT TRUE"
     ),
     "tasks that were given up before they had started": (
         f"{_UNSTARTED} AND state = 'dead'"

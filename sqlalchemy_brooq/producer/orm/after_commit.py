@@ -65,8 +65,7 @@ def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
 
 
 def _get_bind(session: Session, job: Job) -> Engine | Connection:
-    is_sharded = shard_router(session) is not None
-    return session.get_bind(MAPPER, instance=job) if is_sharded else session.get_bind(**BIND_ARGUMENTS)
+    return session.get_bind(MAPPER, instance=job) if shard_router(session) else session.get_bind(**BIND_ARGUMENTS)
 
 
 @contextmanager

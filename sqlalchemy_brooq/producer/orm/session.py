@@ -1,10 +1,13 @@
-"""Choose the route of each new job, and follow it until the session's transaction ends. See the package's docstring."""
+"""Decide when each job that is added to a session is inserted, and track it until the transaction ends.
+
+The docstring of the package has a table of the cases.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
-from typing import Any, Final, TypeAlias, TypeGuard, cast
+from collections.abc import Collection
+from typing import Any, Final, cast
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -15,31 +18,25 @@ from sqlalchemy.orm.attributes import flag_dirty, instance_state, set_committed_
 from sqlalchemy_brooq.db.sql.enqueue import DEBOUNCED_COLUMNS
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
 from sqlalchemy_brooq.models import (
-    BIND_ARGUMENTS,
     MAPPER,
     Job,
     NowPlus,
     conflict_key,
     is_plain,
     parents_of,
-    use_tables,
 )
-from sqlalchemy_brooq.payload import Serializer, encode_payload
+from sqlalchemy_brooq.payload import encode_payload
 from sqlalchemy_brooq.producer import graph, insert, notify
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.orm import after_commit, instances
+from sqlalchemy_brooq.producer.orm import after_commit, binds, instances
 from sqlalchemy_brooq.producer.orm.uncommitted import UncommittedJobs
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import (
     add_quietly,
     has_application_listener,
     is_flushing,
-    json_serializer,
-    shard_router,
 )
 from sqlalchemy_brooq.util.log import late_logger
-
-IndexedRows: TypeAlias = dict[int, insert.InsertParams]
 
 _LOGGER_NAME: Final = "sqlalchemy_brooq.producer.session"  # applications may have configured this name
 _STATE_ATTRIBUTE: Final = "_brooq_state"
@@ -59,9 +56,12 @@ class SessionState:
         self.interruption: BaseException | None = None
         """A task cancellation or Ctrl-C while workers were being notified. It is raised when the transaction ends."""
         self.has_flush_listener = False
-        """Whether `_insert_added` is registered on the session itself, to run after the application's listeners."""
-        self.past_insert = True
-        """Whether a flush is between `_insert_added` and `_after_flush`. True at first: a flush may be running."""
+        """Whether the session has its own ``before_flush`` listener, which runs after those of the application."""
+        self.has_routed_added = True
+        """Whether the running flush has already inserted or deferred the `added` jobs, so that it would miss a new job.
+
+        It starts as True, because the session's first job may be added in the middle of a flush.
+        """
         self.added: list[Job] = []
         """Jobs to insert before the next flush."""
         self.deferred: list[Job] = []
@@ -69,9 +69,12 @@ class SessionState:
         self.left_to_flush: list[Job] = []
         """Jobs that were added during a flush, and that the flush inserts itself."""
         self.replacements: dict[Job, Job] = {}
-        """Duplicates that were added during a flush, with the session's object for the same row."""
+        """Maps a job that was added during a flush and had a duplicate key to the object of the existing row."""
         self.before_savepoint: dict[Job, SessionTransaction] = {}
-        """Jobs that a flush listener left pending when a savepoint began, with the transaction that they belong to."""
+        """Jobs that were still pending when a savepoint began, with their enclosing transaction.
+
+        A rollback of the savepoint expunges them too, so they are added again before the commit.
+        """
         self.rolled_back: list[object] = []
         """Objects of any class that a rollback has made transient."""
         self.synchronized: WeakKeyDictionary[Job, tuple[SessionTransaction, set[str]]] = WeakKeyDictionary()
@@ -142,13 +145,13 @@ def enqueue(session: Session, job: Job) -> Enqueued:
     if identity := instance_state(job).identity:
         return Enqueued(identity[0], created=False)
     if is_flushing(session) and _flush_can_insert(job):
-        get_preparer(session)(job)
+        binds.get_preparer(session)(job)
         add_quietly(session, job)
         return Enqueued(job.id, created=is_new)
     if deferred := get_state(session).deferred:
-        _insert_deferred(session, _find_related(deferred, [job]))
+        _persist_deferred(session, _find_related(deferred, [job]))
     if job not in _flush_before_keys(session, [job]):
-        _insert(session, [*_jobs_to_autoflush(session), job])
+        _persist(session, [*_jobs_to_autoflush(session), job])
     return Enqueued(job.id, created=bool(job.created))
 
 
@@ -159,7 +162,7 @@ def insert_pending(session: Session, jobs: Collection[Job]) -> set[Job]:
             session.add(job)  # raises, because the object belongs to another session
     flushed = _flush_before_keys(session, jobs)
     pending = [job for job in jobs if _is_pending(session, job)]
-    _insert(session, [*_jobs_to_autoflush(session), *pending])
+    _persist(session, [*_jobs_to_autoflush(session), *pending])
     return {job for job in [*flushed, *pending] if job.created}
 
 
@@ -174,57 +177,17 @@ def synchronize(session: Session, job_id: UUID, shard: Any, **values: Any) -> No
             synchronized[job] = _current_transaction(session), {*earlier, *values}
 
 
-def get_connection(target: Session | Connection, job: Job | None = None) -> Connection:
-    """Return the connection to the database that has the job table, or to the shard of *job*.
-
-    Unlike ``session.execute()``, the connection bypasses the session's events, autoflush and loader criteria.
-    """
-    if not isinstance(target, Session):
-        return target
-    if job is None or (route := shard_router(target)) is None:
-        return target.connection(bind_arguments=BIND_ARGUMENTS)
-    # Choose the shard as a flush does. ShardedSession's router begins neither a transaction nor a savepoint.
-    if not target.in_transaction():
-        target.begin()
-    return target.connection(bind_arguments={"bind": route(MAPPER, job)})
-
-
-def group_by_connection(target: Session | Connection, rows: IndexedRows) -> dict[Connection, IndexedRows]:
-    """Split *rows* by the connection on which they are inserted."""
-    if not _is_sharded(target):
-        return {get_connection(target): rows}
-    groups: defaultdict[Connection, IndexedRows] = defaultdict(dict)
-    for index, row in rows.items():
-        groups[get_connection(target, row.job)][index] = row
-    return groups
-
-
 def locate(target: Session | Connection, job_id: UUID) -> tuple[Connection, Any]:
     """Autoflush, and return the connection and the shard (usually ``None``) of an existing job."""
     if isinstance(target, Session) and _can_autoflush(target):
         target.flush()
-    if not _is_sharded(target):
-        return get_connection(target), None
+    if not binds.is_sharded(target):
+        return binds.get_connection(target), None
     with target.no_autoflush:
         job = target.get(Job, job_id)
     if job is None:
         raise JobNotFound(job_id)
-    return get_connection(target, job), instance_state(job).identity_token
-
-
-def get_preparer(target: Session | Connection) -> Callable[[Job], insert.InsertParams]:
-    """Return a function that calls `insert.prepare` with the serializer of the job's engine."""
-    if _is_sharded(target):
-        return lambda job: insert.prepare(job, get_serializer(get_connection(target, job)))
-    serializer = get_serializer(target)
-    return lambda job: insert.prepare(job, serializer)
-
-
-def get_serializer(target: Session | Connection) -> Serializer | None:
-    """Return the ``json_serializer`` of the engine that is used for jobs, without connecting."""
-    bind = target.get_bind(**BIND_ARGUMENTS) if isinstance(target, Session) else target
-    use_tables(bind.dialect)  # every entry point calls this function before it sends SQL
-    return json_serializer(bind.dialect)
+    return binds.get_connection(target, job), instance_state(job).identity_token
 
 
 def get_state(session: Session) -> SessionState:
@@ -242,10 +205,6 @@ def expect_discard(session: Session) -> None:
 
 def _find_state(session: Session) -> SessionState | None:
     return session.__dict__.get(_STATE_ATTRIBUTE)
-
-
-def _is_sharded(target: Session | Connection) -> TypeGuard[Session]:
-    return isinstance(target, Session) and shard_router(target) is not None
 
 
 def _can_autoflush(session: Session) -> bool:
@@ -280,7 +239,10 @@ def _has_other_changes(session: Session) -> bool:
 
 
 def _find_needed(session: Session, jobs: Collection[Job]) -> list[Job]:
-    """Return the *jobs* that cannot be deferred: the jobs that other objects refer to, and their related jobs."""
+    """Return the *jobs* that must be inserted before the flush, because objects in the flush refer to them.
+
+    The result includes the jobs that `_find_related` connects to these.
+    """
     return _find_related(jobs, instances.find_referenced(session, jobs))
 
 
@@ -313,42 +275,38 @@ def _find_related(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
 
 def _defer(session: Session, jobs: Collection[Job]) -> None:
     """Leave the pending *jobs* to the end of the flush. Validate them now: an error in the flush would roll it back."""
-    rows = dict(enumerate(map(get_preparer(session), jobs)))
+    rows = dict(enumerate(map(binds.get_preparer(session), jobs)))
     if any(parents_of(job) or job.unique_key for job in jobs):
-        for connection, group in group_by_connection(session, rows).items():
-            insert.complete_graph(connection, list(group.values()))
+        for connection, group in binds.group_by_connection(session, rows).items():
+            insert.validate_with_ancestors(connection, list(group.values()))
     for job in jobs:
         session.expunge(job)
     get_state(session).deferred += jobs
 
 
-def _insert(session: Session, jobs: Collection[Job]) -> None:
-    """Insert *jobs*, and make their objects represent the rows."""
+def _persist(session: Session, jobs: Collection[Job]) -> None:
+    """Insert the rows of *jobs* now, and make their objects persistent in *session*."""
     if not jobs:
         return
-    rows = dict(enumerate(map(get_preparer(session), dict.fromkeys(jobs))))
-    for connection, group in group_by_connection(session, rows).items():
-        _insert_rows(session, connection, list(group.values()))
-
-
-def _insert_rows(session: Session, connection: Connection, rows: list[insert.InsertParams]) -> None:
     state = get_state(session)
+    rows = dict(enumerate(map(binds.get_preparer(session), dict.fromkeys(jobs))))
     # Do not fetch values that the running commit is about to expire.
     timestamps = not (state.committing and session.expire_on_commit and not session.twophase)
-    load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
-    transaction = _current_transaction(session)
-    changes = state.changes[transaction, connection]
-    state.uncommitted.note_write(connection)
-    inserted = insert.insert_graph(connection, rows, changes, timestamps=timestamps, load_existing=load_existing)
-    duplicates = {}
-    for row, result in inserted:
-        state.save(transaction, row.job)
-        if result.created:
-            instances.mark_inserted(session, row.job, result)
-        else:
-            duplicates[row.job] = result
-    if duplicates:  # last, because they may duplicate one of the new rows
-        _resolve_duplicates(session, duplicates)
+    for connection, group in binds.group_by_connection(session, rows).items():
+        load_existing = timestamps and (connection.dialect.is_async or not session.expire_on_commit)
+        transaction = _current_transaction(session)
+        changes = state.changes[transaction, connection]
+        state.uncommitted.note_write(connection)
+        inserted = insert.insert_with_ancestors(
+            connection, list(group.values()), changes, timestamps=timestamps, load_existing=load_existing
+        )
+        for row, result in inserted:
+            state.save(transaction, row.job)
+            if result.created:
+                instances.mark_inserted(session, row.job, result)
+        # Last, because a job may be a duplicate of one of the new rows.
+        if duplicates := {row.job: result for row, result in inserted if not result.created}:
+            _resolve_duplicates(session, duplicates)
 
 
 def _resolve_duplicates(session: Session, duplicates: dict[Job, insert.InsertResult]) -> None:
@@ -396,7 +354,7 @@ def _validate_dirty(session: Session) -> None:
         for name in ("payload", "meta"):
             value = job.__dict__.get(name)
             if instance_state(job).attrs[name].history.added and not isinstance(value, ClauseElement | None):
-                encode_payload(value, get_serializer(get_connection(session, job)), f"the {name}")
+                encode_payload(value, binds.get_serializer(binds.get_connection(session, job)), f"the {name}")
 
 
 def _flush_can_insert(job: Job) -> bool:
@@ -433,9 +391,9 @@ def _on_add(session: Session, instance: object) -> None:
     if not state.has_flush_listener and has_application_listener(session, "before_flush") and not is_flushing(session):
         # Listeners on the instance run after those on the class, so the application's listeners still find new jobs in
         # `session.new`, and can change them or add more. Registering is slow, so sessions without listeners skip it.
-        event.listen(session, "before_flush", _insert_added)
+        event.listen(session, "before_flush", _route_before_flush)
         state.has_flush_listener = True
-    if not (is_flushing(session) and state.past_insert):
+    if not (is_flushing(session) and state.has_routed_added):
         state.added.append(instance)
         return
     try:
@@ -449,40 +407,40 @@ def _route_during_flush(session: Session, job: Job) -> None:
     """Leave *job* to the ORM's INSERT, defer it to the end of the running flush, or insert it at once."""
     state = get_state(session)
     if _flush_can_insert(job):
-        get_preparer(session)(job)  # validates the job
+        binds.get_preparer(session)(job)  # validates the job
         state.save(_current_transaction(session), job)
         state.left_to_flush.append(job)
     elif object_mapper(job).relationships:
-        _insert(session, [job])
+        _persist(session, [job])
     elif state.deferred or (conflict_key(job) and _has_other_changes(session)):
         _defer(session, [job])
     else:
-        _insert(session, [job])
+        _persist(session, [job])
 
 
 @event.listens_for(Session, "before_flush")
 def _before_flush(session: Session, *_: object) -> None:
     if state := _find_state(session):
-        state.past_insert = False
+        state.has_routed_added = False
         state.replacements.clear()
         if not state.has_flush_listener:
-            _insert_added(session)
+            _route_before_flush(session)
     else:
         _validate_dirty(session)
 
 
-def _insert_added(session: Session, *_: object) -> None:
-    """Insert the jobs that were added since the last flush."""
+def _route_before_flush(session: Session, *_: object) -> None:
+    """Insert the jobs that were added since the last flush, or defer them to the end of this flush."""
     state = get_state(session)
-    state.past_insert = True
+    state.has_routed_added = True
     jobs = state.pending_jobs(session)
     try:
         _validate_dirty(session)
         if any(map(conflict_key, [*jobs, *graph.new_ancestors(jobs)])) and _has_other_changes(session):
-            _insert(session, _find_needed(session, jobs))
+            _persist(session, _find_needed(session, jobs))
             _defer(session, state.pending_jobs(session))
         else:
-            _insert(session, jobs)
+            _persist(session, jobs)
     except (InvalidJob, JobNotFound):
         state.committing = False  # the transaction continues
         raise
@@ -496,9 +454,9 @@ def _observes_flush(session: Session) -> bool:
     return has_application_listener(session, "after_flush") or has_application_listener(session, "after_flush_postexec")
 
 
-def _insert_deferred(session: Session, jobs: Collection[Job]) -> None:
+def _persist_deferred(session: Session, jobs: Collection[Job]) -> None:
     state, inserted = get_state(session), set(jobs)
-    _insert(session, [job for job in jobs if job not in session])  # a child may have brought its parent along
+    _persist(session, [job for job in jobs if job not in session])  # a child may have brought its parent along
     state.deferred = [job for job in state.deferred if job not in inserted]
 
 
@@ -513,7 +471,7 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
     # before the attribute is set, so the reference is only known now.
     if (state := _find_state(session)) and is_flushing(session):
         if state.deferred:
-            _insert_deferred(session, _find_needed(session, state.deferred))
+            _persist_deferred(session, _find_needed(session, state.deferred))
         instances.replace_references(session, state.replacements)
         state.replacements.clear()
 
@@ -521,14 +479,14 @@ def _after_transaction_create(session: Session, transaction: SessionTransaction)
 @event.listens_for(Session, "after_flush")
 def _after_flush(session: Session, _context: object) -> None:
     if state := _find_state(session):
-        state.past_insert = False  # jobs added from now on wait for the next flush
+        state.has_routed_added = False  # jobs added from now on wait for the next flush
         if state.deferred:
-            _insert_deferred(session, state.deferred)
+            _persist_deferred(session, state.deferred)
         changes: defaultdict[Connection, JobChanges] = defaultdict(JobChanges)
         for job in state.left_to_flush:
             if job.created is None:
                 job.created = True
-                changes[get_connection(session, job)].count(job.topic, created=True)
+                changes[binds.get_connection(session, job)].count(job.topic, created=True)
         state.left_to_flush.clear()
         for connection in changes:
             state.record(session, connection, changes[connection])
@@ -538,7 +496,7 @@ def _after_flush(session: Session, _context: object) -> None:
 def _after_flush_postexec(session: Session, _context: object) -> None:
     # If an after_flush listener adds the session's first job, that job is deferred after `_after_flush` has run.
     if (state := _find_state(session)) and state.deferred:
-        _insert_deferred(session, state.deferred)
+        _persist_deferred(session, state.deferred)
 
 
 @event.listens_for(Session, "before_commit")

@@ -23,13 +23,13 @@ _warned_topics: Final[set[str]] = set()
 
 
 class UncommittedJobs:
-    """Finds out whether one transaction of *session* has lost jobs by accident."""
+    """Detects that a transaction of *session* was closed with new jobs, but without a commit, rollback or exception."""
 
     def __init__(self, session: Session) -> None:
         self.is_end_intended = False
         """Whether the transaction ends on purpose, as by a commit or a rollback."""
         self.task_names: dict[str, set[str]] = {}
-        """The tasks to name in the warning about a topic, where the topic does not identify them."""
+        """The task names to add to the warning, by topic. Only for topics that many tasks share, as with Celery."""
         self._identity_map = ref(session.identity_map)  # weak, so that closing the session frees the map
         self._unwritten_topics: set[str] = set()
         self._autocommitting: set[Connection] = set()

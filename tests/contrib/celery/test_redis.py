@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import shutil
 import subprocess
@@ -12,6 +13,7 @@ from typing import Any
 
 import celery
 import pytest
+from celery.result import AsyncResult
 from sqlalchemy import Engine, text
 
 from tests.contrib.celery.conftest import SHOP, MakeApp, committed_jobs
@@ -34,6 +36,9 @@ def redis_url(tmp_path: Path) -> Iterator[str]:
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as redis:
         yield f"redis://127.0.0.1:{port}"
+        # A result unsubscribes when it is collected, which would fail in whichever later test that happens.
+        for result in [each for each in gc.get_objects() if type(each) is AsyncResult]:
+            result.backend = None
         redis.kill()
 
 
