@@ -22,9 +22,10 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import HandlerOptions
-from sqlalchemy_brooq.db.connection import check_out, short_transaction
+from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.errors import format_error, is_transient
 from sqlalchemy_brooq.db.sql.steps import renewed_attempts, update_unfinished
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import ConfigError, MaxExecutionExceeded, PreserveAttempt
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import Outcome

@@ -29,7 +29,7 @@ from sqlalchemy_brooq.config import (
     suggest_name,
     warn_about_unread_variables,
 )
-from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.models import Job, validate_topic

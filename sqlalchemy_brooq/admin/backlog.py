@@ -12,8 +12,8 @@ from typing import Final, Literal
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.stats import Throughput, TopicOverview
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.transactions import Transactions
 
 MINUTE: Final = timedelta(minutes=1)
 MINUTES: Final = 60

@@ -17,10 +17,10 @@ from sqlalchemy import Connection, Executable
 
 from sqlalchemy_brooq.admin.jobs import JobQuery
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, isolate_rejected_rows, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume

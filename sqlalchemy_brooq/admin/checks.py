@@ -24,7 +24,7 @@ from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.stats import MAX_AGE
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import is_direct, limit_connect, short_transaction
+from sqlalchemy_brooq.db.connecting import limit_connect
 from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
@@ -35,6 +35,7 @@ from sqlalchemy_brooq.db.schema import (
     table_differences,
     translated_schema,
 )
+from sqlalchemy_brooq.db.settings import is_direct
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
@@ -42,6 +43,7 @@ from sqlalchemy_brooq.db.sql import schedules as schedules_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.claim import settle_and_claim
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
 from sqlalchemy_brooq.models.overrides import describe_limits

@@ -22,7 +22,6 @@ from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch
 from sqlalchemy_brooq.admin.limits import Override, to_override
 from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, format_iso, from_json, indent_json
 from sqlalchemy_brooq.config import RATE_LIMITS
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
@@ -30,6 +29,7 @@ from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS, SLEEP_PATTERN
 from sqlalchemy_brooq.db.sql.limits import fifo_head
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.models.overrides import apply_override

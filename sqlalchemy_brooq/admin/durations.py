@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from sqlalchemy_brooq.admin.jobs import QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.stats import bucket_starts
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import durations as durations_sql
+from sqlalchemy_brooq.db.transactions import Transactions
 
 MAX_JOBS_READ: Final = 100_000
 """How many finished jobs, of all topics, are read for one period."""

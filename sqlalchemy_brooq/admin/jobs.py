@@ -21,12 +21,12 @@ from sqlalchemy.exc import DataError, OperationalError
 
 from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, Redactor, format_iso, from_json
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import search as search_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, Order, TimeBound, Waiting
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr

@@ -14,10 +14,10 @@ from typing import Any
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.redact import Redactor
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.models.overrides import apply_override, describe_limits, split_override
 from sqlalchemy_brooq.producer.api import change_limits

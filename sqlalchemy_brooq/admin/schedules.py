@@ -11,9 +11,9 @@ from sqlalchemy import Connection
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.redact import OMITTED, RawJson
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.insert import insert_transient

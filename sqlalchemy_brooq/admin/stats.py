@@ -19,7 +19,6 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, find_overrides, to_override
 from sqlalchemy_brooq.admin.redact import HIDDEN, NOT_IN_JSON, Redactor
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql import durations as durations_sql
@@ -29,6 +28,7 @@ from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.db.sql.common import AnySelect
 from sqlalchemy_brooq.db.sql.stats import FINISHED_STATES
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.models.overrides import apply_override
 from sqlalchemy_brooq.states import JobState

@@ -17,10 +17,10 @@ from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.config import KEY_LIMITS
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units

@@ -10,8 +10,8 @@ from typing import Final
 from uuid import UUID
 
 from sqlalchemy_brooq.admin.jobs import fetch_rows
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import workflows as workflows_sql
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.models import UNRESOLVED
 from sqlalchemy_brooq.states import BLOCKED, UNFINISHED, UNSUCCESSFUL
 

@@ -32,10 +32,11 @@ from sqlalchemy_brooq.cli.options import (
 )
 from sqlalchemy_brooq.cli.output import COLUMN_GAP, escape, print_json_array, terminal_width
 from sqlalchemy_brooq.config import Config
-from sqlalchemy_brooq.db.connection import limit_connect, short_transaction
+from sqlalchemy_brooq.db.connecting import limit_connect
 from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.db.sql.catalog import table_identity
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.util.credentials import mask_secrets
 

@@ -35,9 +35,9 @@ from sqlalchemy_brooq.cli.options import (
     option_group,
     reason_option,
 )
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Order, Waiting
 from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.models.attribution import Attribution

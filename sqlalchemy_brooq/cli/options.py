@@ -28,15 +28,11 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
-from sqlalchemy_brooq.db.connection import (
-    CONNECT_TIMEOUT,
-    Transactions,
-    adapt_to_pooler,
-    configure_session,
-    short_transaction,
-)
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
+from sqlalchemy_brooq.db.settings import adapt_to_pooler, configure_session
+from sqlalchemy_brooq.db.transactions import Transactions, short_transaction
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.migrations import database_url
 from sqlalchemy_brooq.models.attribution import Attribution, user_label, validate_attribution

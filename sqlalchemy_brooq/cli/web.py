@@ -28,8 +28,8 @@ from sqlalchemy_brooq.cli.options import (
     read_secret,
 )
 from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, SECRET, Config, host_and_port, is_loopback
-from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.models import require_postgresql
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry.server import format_address

@@ -1,10 +1,10 @@
 """The engines and sessions of a queue.
 
-The application's engine is never disposed; one that is created here is. Nothing connects until it is used.
+This module disposes of the engines that it creates, but never of the application's. Nothing connects until it is used.
 
-The worker needs sync psycopg, so its engine is derived from one that is async or uses another driver. Connection
-arguments and event listeners decide where, as whom and how securely the application connects. Each one is carried over,
-known to be harmless, or an error.
+The worker needs sync psycopg. If the application's engine is async or uses another driver, the worker's engine is
+derived from it. Connection arguments and event listeners decide where, as whom and how securely the application
+connects. So each of them is copied to the derived engine, is known to be harmless to omit, or causes an error.
 """
 
 from __future__ import annotations
@@ -28,24 +28,29 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, READ_COMMITTED, adapt_to_pooler, is_autocommit
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.db.errors import format_error
+from sqlalchemy_brooq.db.settings import adapt_to_pooler
 from sqlalchemy_brooq.db.sql.enqueue import default_isolation
 from sqlalchemy_brooq.db.switchover import watch_for_switchover
+from sqlalchemy_brooq.db.transactions import READ_COMMITTED, is_autocommit
 from sqlalchemy_brooq.errors import LifecycleError, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, require_postgresql
 from sqlalchemy_brooq.util import compat
-from sqlalchemy_brooq.util.forks import keep_alive
+from sqlalchemy_brooq.util.forks import prevent_collection
 
 _CLIENT_ARGUMENT: Final = re.compile(
     r"autocommit|command_timeout|context|loop|tcp_keepalive|\w+_(class|factory)"
     r"|statement_cache_size|prepared_statement_\w+|max_cache\w+"
 )
-"""Matches the connection arguments that only configure the driver's own behavior."""
+"""Matches the connection arguments that only configure a driver's own behavior. A derived engine can ignore them."""
 _RENAMED_ARGUMENTS: Final = {"database": "dbname", "dsn": "conninfo", "ssl": "sslmode"}
+"""psycopg's names for the connection arguments that asyncpg or psycopg2 call differently."""
 _IGNORED_EXECUTION_OPTIONS: Final = frozenset({"isolation_level", "stream_results", "yield_per"})
 _EVENTS_WITH_RESULT: Final = frozenset({"before_execute", "before_cursor_execute"})
-_probed_dialect: Final[ContextVar[Dialect | None]] = ContextVar("brooq_probed_dialect", default=None)
+"""The events whose listeners return a statement and its parameters, which must be passed on to SQLAlchemy."""
+probed_dialect: Final[ContextVar[Dialect | None]] = ContextVar("brooq_probed_dialect", default=None)
+"""The dialect whose next connect is intercepted, to read its connection arguments."""
 
 
 class Database:
@@ -55,7 +60,8 @@ class Database:
         engine: The application's engine.
         session_factory: The application's sessionmaker, sync or async to match *engine*.
         worker_engine: An engine for the worker's own connections.
-        session_classes: The session classes that handlers expect, now or later. Used if there is no *session_factory*.
+        session_classes: The session classes in the annotations of handlers. The collection grows as handlers are
+            registered. It is used only if there is no *session_factory*.
 
     Raises:
         TypeError: *engine* is not an engine, or *session_factory* does not match it.
@@ -80,11 +86,6 @@ class Database:
         watch_for_switchover(engine.dialect)
         watch_for_switchover((worker_engine or engine).dialect)
 
-    @property
-    def is_simulated(self) -> bool:
-        """Whether the test helpers have routed the engine to the connection of a test."""
-        return hasattr(sync_engine(self.engine).pool, "original")
-
     def require_async(self, name: str, alternative: str) -> AsyncEngine:
         """Return the engine for the queue method *name*, or raise `LifecycleError` suggesting *alternative*."""
         if not isinstance(self.engine, AsyncEngine):
@@ -93,7 +94,7 @@ class Database:
 
     @contextlib.contextmanager
     def begin(self, fallback: Engine) -> Iterator[Session]:
-        """Yield a session in a transaction, which commits at the end. *fallback* is as for `sessions`."""
+        """Yield a session in a transaction, which commits at the end. With an async engine, it uses *fallback*."""
         with self.sessions(fallback)() as session:
             _ensure_transaction(session)
             try:
@@ -105,7 +106,7 @@ class Database:
 
     @contextlib.asynccontextmanager
     async def abegin(self) -> AsyncIterator[AsyncSession]:
-        """`begin` for an async engine."""
+        """Yield an ``AsyncSession`` in a transaction, which commits at the end."""
         async with self._async_sessions(self.require_async("abegin", "begin"))() as session:
             await session.run_sync(_ensure_transaction)
             try:
@@ -126,7 +127,10 @@ class Database:
         return self._async_sessions(self.engine) if isinstance(self.engine, AsyncEngine) else None
 
     def session_class(self) -> type[Any]:
-        """Return the application's session class, such as SQLModel's, if an engine suffices to create one."""
+        """Return the application's session class, such as SQLModel's.
+
+        If there is none, or its constructor needs more than an engine, return ``Session`` or ``AsyncSession``.
+        """
         if (factory := getattr(self._session_factory, "session_factory", self._session_factory)) is not None:
             expected = [getattr(factory, "class_", None) or type(factory())]
         else:
@@ -153,9 +157,12 @@ class Database:
         return self._derived
 
     def engine_with_second_pool(self) -> Engine:
-        """Return the application's sync engine with a copy of its pool, for callers that may hold a connection."""
+        """Return the application's sync engine with a separate copy of its pool.
+
+        A caller that already has a connection could otherwise exhaust the pool while it waits for a second one.
+        """
         engine = sync_engine(self.engine)
-        return engine if self.is_simulated else compat.with_pool(engine, self._second_pool.get(engine))
+        return compat.with_pool(engine, self._second_pool.get(engine))
 
     def check_pool(self) -> None:
         """Raise `LifecycleError` if the engine's pool shares one connection between all threads."""
@@ -233,7 +240,7 @@ class Database:
 
     def _server_isolation(self, connection: Connection) -> str:
         """Return the server's default isolation level for the role and the options of the application's engine."""
-        if self._worker_engine is not None:  # it may log in differently
+        if self._worker_engine is not None:  # the application's engine may have another role or other options
             with (
                 contextlib.suppress(LifecycleError, SQLAlchemyError),
                 create_psycopg_engine(self.engine).connect() as own,
@@ -248,24 +255,27 @@ class Database:
     def _application_sessions(self) -> Callable[[], Any] | None:
         factory = self._session_factory
         if isinstance(factory, sessionmaker | async_sessionmaker) and factory.kw.get("bind") is None:
-            return partial(factory, bind=self.engine)  # it was created before the engine
+            return partial(factory, bind=self.engine)  # the sessionmaker was created before the engine
         if isinstance(factory, type) and factory is self.session_class():
             return lambda: factory(bind=self.engine)
         return factory
 
 
 class _SecondPool:
-    """A copy of an engine's pool. It is created on first use, and its connections are closed with the engine's."""
+    """A copy of an engine's current pool. It is created on first use, and disposed of whenever the engine is."""
 
     def __init__(self) -> None:
         self._pool: Pool | None = None
+        self._copied_from: Pool | None = None
         self._lock = threading.Lock()
 
     def get(self, engine: Engine) -> Pool:
         with self._lock:
             if self._pool is None:
-                self._pool = engine.pool.recreate()
                 event.listen(engine, "engine_disposed", self.close)
+            if self._pool is None or engine.pool is not self._copied_from:
+                self.close()
+                self._pool, self._copied_from = engine.pool.recreate(), engine.pool
             return self._pool
 
     def close(self, _engine: Engine | None = None) -> None:
@@ -276,7 +286,7 @@ class _SecondPool:
     def detach_after_fork(self) -> None:
         self._lock = threading.Lock()
         if (pool := self._pool) is not None:
-            keep_alive(pool)
+            prevent_collection(pool)
             self._pool = pool.recreate()
 
 
@@ -366,41 +376,46 @@ def create_psycopg_engine(engine: Engine | AsyncEngine) -> Engine:
 
 
 class _Intercepted(Exception):  # noqa: N818
-    """Ends an attempt to connect. It keeps the driver's arguments out of its message, which the pool logs."""
+    """Stops a connect before it reaches the driver, and carries the driver's arguments to `_find_connect_arguments`.
+
+    The arguments include the password, so they are not in the message, which the pool logs.
+    """
 
     def __init__(self, args: list[Any], options: dict[str, Any]) -> None:
         super().__init__("sqlalchemy-brooq only needed the connection arguments")
         self.arguments = args, options
 
 
-# On the class, because changing the listeners of an engine would break the threads that are calling them. It runs
-# before the listeners of an engine, but after those that were put on a class before this module was imported.
+# This listener is on the class, because adding one to an engine would break the threads that are calling its listeners.
+# It runs before an engine's own listeners, but after class listeners that were added before this module was imported.
 @event.listens_for(PGDialect, "do_connect")
 def _intercept_connect(dialect: Dialect, _record: object, args: list[Any], options: dict[str, Any]) -> None:
-    if _probed_dialect.get() is dialect:
+    if probed_dialect.get() is dialect:
         raise _Intercepted(args, options)
 
 
 def _find_connect_arguments(engine: Engine) -> tuple[list[Any], dict[str, Any]]:
     """Return the driver's arguments from the URL and ``connect_args``, by intercepting a connect of a copied pool."""
-    pool = getattr(engine.pool, "original", engine.pool).recreate()  # the test helpers replace the pool temporarily
-    token = _probed_dialect.set(engine.dialect)
+    token = probed_dialect.set(engine.dialect)
     cause = None
     try:
-        pool.connect().invalidate()  # only a custom creator gets as far as connecting
+        engine.pool.recreate().connect().invalidate()  # only a custom creator gets as far as connecting
     except _Intercepted as intercepted:
         return intercepted.arguments
     except Exception as error:  # noqa: BLE001 - from a custom creator, or a listener that runs before ours
         cause = error
     finally:
-        _probed_dialect.reset(token)
+        probed_dialect.reset(token)
     raise _unsupported("creator, async_creator or pool argument, or a global do_connect listener") from cause
 
 
 def _connect_options(
     source: Engine, record: ConnectionPoolEntry, args: list[Any], options: dict[str, Any]
 ) -> dict[str, Any]:
-    """Return psycopg's arguments for one connection. Listeners and password functions may issue short-lived tokens."""
+    """Return psycopg's arguments for a new connection of the engine that is derived from *source*.
+
+    The ``do_connect`` listeners and a password function are called each time, because they may issue expiring tokens.
+    """
     for listener in compat.get_listeners(source.dialect, "do_connect"):
         if (connection := _call_listener("do_connect", listener, source.dialect, record, args, options)) is not None:
             connection.close()
@@ -442,6 +457,7 @@ def _translate(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _call_listener(name: str, listener: Callable[..., Any], *args: Any) -> Any:
+    """Call an application's *listener* for the derived engine. If it fails there, ask for a ``worker_engine``."""
     import psycopg
 
     try:
@@ -452,7 +468,7 @@ def _call_listener(name: str, listener: Callable[..., Any], *args: Any) -> Any:
         if name == "connect":
             args[0].close()  # SQLAlchemy 2.0.40 leaves it open
         unsupported = _unsupported(f"{name} listener, which raised {format_error(error)}")
-        # Once the worker is running, the listener has worked before. It may need a service that is down.
+        # A job may be retried after this error: the listener worked at start-up, so it may need a service that is down.
         raise mark_misuse(unsupported, repeats=False) from error
 
 

@@ -1,4 +1,4 @@
-"""Leaving a former primary that is read-only after a switchover, but has kept its connections open."""
+"""Replaces the connections to a former primary, which stay open after a switchover although it is read-only."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ def is_server_read_only(driver_connection: Any) -> bool:
     return info is not None and any(info.parameter_status(name) == "on" for name in _READ_ONLY_SETTINGS)
 
 
-# On the class, because changing the listeners of an engine would break the threads that are calling them.
+# This listener is on the class, because adding one to an engine would break the threads that are calling its listeners.
 @event.listens_for(PGDialect, "handle_error")
 def _on_error(context: ExceptionContext) -> None:
+    """If a read-only server has rejected a write, replace the pool's connections, and tell the running attempt."""
     connection = context.connection
     if connection is None or context.dialect not in _watched_dialects:
         return

@@ -18,7 +18,7 @@ from sqlalchemy.orm import sessionmaker
 from sqlalchemy.schema import CreateSchema, DropSchema
 
 from sqlalchemy_brooq import BrooqError, Job
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.db.embedded import EmbeddedPostgres
 from sqlalchemy_brooq.demo import shop
 from sqlalchemy_brooq.demo.worker import LEASE_SECONDS, WorkerProcess

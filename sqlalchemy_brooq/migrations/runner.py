@@ -22,7 +22,6 @@ from sqlalchemy.exc import ArgumentError, DBAPIError
 from sqlalchemy.schema import DropTable
 
 from sqlalchemy_brooq.config import server_timeout
-from sqlalchemy_brooq.db.connection import READ_COMMITTED, adapt_to_pooler, configure_session, is_direct
 from sqlalchemy_brooq.db.errors import INSUFFICIENT_PRIVILEGE, LOCK_NOT_AVAILABLE, sqlstate, standard_errors
 from sqlalchemy_brooq.db.schema import (
     REVISIONS,
@@ -32,8 +31,10 @@ from sqlalchemy_brooq.db.schema import (
     schema_state,
     translated_schema,
 )
+from sqlalchemy_brooq.db.settings import adapt_to_pooler, configure_session, is_direct
 from sqlalchemy_brooq.db.sql import catalog as catalog_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.db.transactions import READ_COMMITTED
 from sqlalchemy_brooq.errors import BrooqError, ConfigError, SchemaMismatch
 from sqlalchemy_brooq.migrations.operations import BASE, HEAD, alembic_config, revision_index
 from sqlalchemy_brooq.models import JOB, VERSION_MARK

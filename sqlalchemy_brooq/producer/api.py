@@ -22,13 +22,13 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_s
 from sqlalchemy.orm import Session, scoped_session
 from sqlalchemy.orm.attributes import instance_state
 
-from sqlalchemy_brooq.db.connection import READ_COMMITTED
 from sqlalchemy_brooq.db.errors import standard_errors
 from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql.enqueue import cancel_job, default_isolation, find_job
 from sqlalchemy_brooq.db.sql.holds import end_holds
 from sqlalchemy_brooq.db.sql.limits import pause_topic, resume_topic
+from sqlalchemy_brooq.db.transactions import READ_COMMITTED
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound, mark_misuse
 from sqlalchemy_brooq.models import (
     Job,

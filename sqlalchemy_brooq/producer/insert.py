@@ -5,7 +5,7 @@ The functions work on a connection and know nothing about sessions.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -18,13 +18,13 @@ from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import running_claim
-from sqlalchemy_brooq.db.connection import DUPLICATES, is_autocommit
 from sqlalchemy_brooq.db.schema import raise_if_outdated, translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.db.sql.catalog import has_privilege
 from sqlalchemy_brooq.db.sql.common import IN_CHUNK
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters, with_new_edges
 from sqlalchemy_brooq.db.sql.leases import cancel_expired
+from sqlalchemy_brooq.db.transactions import is_autocommit
 from sqlalchemy_brooq.errors import BrooqError, InvalidJob
 from sqlalchemy_brooq.models import (
     BASIC_COLUMNS,
@@ -48,6 +48,9 @@ from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import json_serializer
 from sqlalchemy_brooq.util.uuid7 import new_id
+
+duplicate_listeners: Final[list[Callable[[UUID, str], object]]] = []
+"""Functions to call with the ID and the topic of an existing job, whenever a new job turns out to duplicate it."""
 
 MAX_TRIES: Final = 50
 """How often a statement is tried while other transactions or triggers keep it from taking effect."""
@@ -165,8 +168,9 @@ def insert_with_ancestors(
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
         changes.count(row.topic, created=result.created, scheduled=_needs_no_wakeup(row))
-        if not result.created and DUPLICATES in connection.info:
-            connection.info[DUPLICATES][result.id] = row.topic
+        if not result.created:
+            for listener in duplicate_listeners:
+                listener(result.id, row.topic)
         if result.table_oid:
             changes.tables.add(result.table_oid)
         if result.is_due:  # workers skip a debounced job while it is locked

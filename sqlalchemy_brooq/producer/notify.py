@@ -23,10 +23,10 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Dialect, TwoPhaseTransaction, event
 
-from sqlalchemy_brooq.db.connection import Transactions, is_autocommit, single_statement
 from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql.enqueue import job_table_oid, notify
+from sqlalchemy_brooq.db.transactions import Transactions, is_autocommit, single_statement
 from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.util.log import SafeLogger

@@ -16,9 +16,9 @@ from uuid import UUID
 from sqlalchemy import Connection
 
 from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, HandlerOptions
-from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import schedules as sql
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.models import Job, without_enqueue_hooks
 from sqlalchemy_brooq.producer.insert import InsertParams, insert_transient, prepare

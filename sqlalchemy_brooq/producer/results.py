@@ -8,7 +8,7 @@ from uuid import UUID
 
 from sqlalchemy import Engine
 
-from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.sql.enqueue import find_outcome
 from sqlalchemy_brooq.errors import JobNotFound, JobUnsuccessful, ResultUnavailable
 from sqlalchemy_brooq.models import (

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from sqlalchemy.exc import OperationalError
 
-from sqlalchemy_brooq.db.connection import wait_for_database
+from sqlalchemy_brooq.db.transactions import wait_for_database
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.runtime.lifecycle import QueueState
 from sqlalchemy_brooq.runtime.lifespans import Lifespans, StartCanceled

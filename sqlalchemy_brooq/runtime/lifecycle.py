@@ -17,9 +17,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy_brooq.admin.checks import check_isolation, check_startup
 from sqlalchemy_brooq.claim import running_claim
 from sqlalchemy_brooq.config import Config, warn_about_unread_variables
-from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.engines import Database, is_factory_of, sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.models import use_tables
 from sqlalchemy_brooq.producer import notify
@@ -28,7 +28,6 @@ from sqlalchemy_brooq.runtime.lifespans import Lifespans, current_lifespan
 from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.tracing import untraced
-from sqlalchemy_brooq.util.compat import in_greenlet
 from sqlalchemy_brooq.util.forks import register_after_fork
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, running_loop
@@ -106,10 +105,7 @@ class QueueState:
         engine = self.database.engine
         if isinstance(engine, Engine):
             return engine
-        in_task = running_claim.get() is not None
-        if in_task and self.database.is_simulated and (running_loop() is None or in_greenlet()):
-            return engine.sync_engine  # the worker's engine would commit outside the test's transaction
-        if running_loop() is None and (in_task or self.worker is not None):
+        if running_loop() is None and (running_claim.get() is not None or self.worker is not None):
             return self.worker_engine()
         raise LifecycleError(
             f"with an AsyncEngine, queue.{name}() works only in a sync task: in async code, await a{name}()"

@@ -181,7 +181,7 @@ class Lifespans:
         return event.is_set()
 
     def _detach_after_fork(self) -> None:
-        forks.keep_alive(self)  # collecting the generators would run their cleanup, on the resources of the parent
+        forks.prevent_collection(self)  # collecting the generators would run their cleanup on the parent's resources
 
 
 class _Lifespan(ABC):

@@ -16,11 +16,11 @@ from uuid import UUID
 
 from sqlalchemy import Connection, DateTime, Inspector, Uuid, inspect
 
-from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.db.sql.enqueue import DURATION_PARAMETERS, job_table_oid, notify
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import RegistrationError
 from sqlalchemy_brooq.models import DEPENDENCY, HOLD, JOB, KEY, MESSAGE, STEP, WAIT, Job
 from sqlalchemy_brooq.producer import api

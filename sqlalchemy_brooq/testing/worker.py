@@ -26,16 +26,16 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
-from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import testing as statements
 from sqlalchemy_brooq.db.sql.dependencies import probe
+from sqlalchemy_brooq.db.transactions import Rows, short_transaction
 from sqlalchemy_brooq.errors import JobNotFound, LifecycleError, RegistrationError
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.states import CLAIMABLE, JobState, OutcomeLabel
-from sqlalchemy_brooq.testing.connection import SharedConnection, WorkerCrashed, log
+from sqlalchemy_brooq.testing.savepoints import SharedConnection, WorkerCrashed, log
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.compat import greenlet_spawn, json_deserializer, json_serializer
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics, override_options

@@ -75,7 +75,7 @@ def register_after_fork(method: Callable[[], None]) -> None:
     _after_fork_callbacks.add(WeakMethod(method, _after_fork_callbacks.discard))
 
 
-def keep_alive(inherited: object) -> None:
+def prevent_collection(inherited: object) -> None:
     """Protect an inherited object from garbage collection, which would roll back the parent's transactions."""
     _inherited.append(inherited)
 

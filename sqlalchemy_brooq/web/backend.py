@@ -25,10 +25,12 @@ from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
 from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
-from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_transaction
+from sqlalchemy_brooq.db.connecting import limit_connect
 from sqlalchemy_brooq.db.errors import format_error, server_message
+from sqlalchemy_brooq.db.sockets import SocketHandle
 from sqlalchemy_brooq.db.sql.common import tune_planner
 from sqlalchemy_brooq.db.sql.jobs import Order
+from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import BrooqError, JobNotFound
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.models.overrides import describe_limits, split_override

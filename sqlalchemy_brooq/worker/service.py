@@ -14,9 +14,11 @@ from uuid import UUID
 
 from sqlalchemy import Connection, Engine, Executable
 
-from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions, reconnect_delays
+from sqlalchemy_brooq.db.connecting import reconnect_delays
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql.common import configure_transaction
+from sqlalchemy_brooq.db.transactions import Rows, Transactions
 from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import LogEvent, escape_block, log

@@ -15,7 +15,6 @@ from sqlalchemy import Connection, Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.errors import (
     LOCK_NOT_AVAILABLE,
     format_error,
@@ -32,6 +31,7 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.batches import requeue_for_next_batch
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_lock_timeout
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import Event, JobState, Progress

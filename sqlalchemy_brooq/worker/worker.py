@@ -318,7 +318,7 @@ class Worker:
 
     def detach_after_fork(self) -> None:
         """Detach a forked child process from the parent's connections."""
-        forks.keep_alive(self)
+        forks.prevent_collection(self)
         for connection in self._connections:
             connection.detach_after_fork()
 

@@ -13,8 +13,9 @@ from sqlalchemy import URL, Engine, create_engine, event, func, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from sqlalchemy_brooq.db.connection import PrivateConnection, wait_for_database
 from sqlalchemy_brooq.db.engines import create_psycopg_engine
+from sqlalchemy_brooq.db.private import PrivateConnection
+from sqlalchemy_brooq.db.transactions import wait_for_database
 from sqlalchemy_brooq.util.compat import wrap_error
 from tests.support.proxies import without_tls
 from tests.support.queues import MakeQueue
@@ -100,7 +101,7 @@ def test_connection_is_closed_if_its_setup_fails(database_url: URL, name: str) -
 def test_wait_retries_by_sqlstate_in_any_language(
     database_url: URL, monkeypatch: pytest.MonkeyPatch, error_class: type[psycopg.Error], text: str
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.db.connection.MIN_RECONNECT_DELAY", 0.01)
+    monkeypatch.setattr("sqlalchemy_brooq.db.connecting.MIN_RECONNECT_DELAY", 0.01)
     engine = create_engine(database_url)
     calls = []
 
@@ -221,7 +222,7 @@ def test_expire_does_not_call_driver(connection: PrivateConnection, monkeypatch:
 
 def test_wait_for_busy_connection_is_limited(connection: PrivateConnection, monkeypatch: pytest.MonkeyPatch) -> None:
     with ThreadPoolExecutor() as pool, connection.transaction(timeout=TIMEOUT) as transaction:
-        monkeypatch.setattr("sqlalchemy_brooq.db.connection.CONNECT_TIMEOUT", 0)
+        monkeypatch.setattr("sqlalchemy_brooq.db.private.CONNECT_TIMEOUT", 0)
         for waiter in [pool.submit(connection.fetch_all, select(1), {}, timeout=0.01) for _ in range(3)]:
             assert isinstance(waiter.exception(TIMEOUT), OperationalError)
         assert transaction.scalar(select(1)) == 1

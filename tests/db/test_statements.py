@@ -14,7 +14,7 @@ from sqlalchemy import URL, Engine, create_engine, select, text
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.models import JOB, Job

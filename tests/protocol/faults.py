@@ -13,7 +13,8 @@ from sqlalchemy import Connection, Engine, Executable
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import PrivateConnection, Rows
+from sqlalchemy_brooq.db.private import PrivateConnection
+from sqlalchemy_brooq.db.transactions import Rows
 
 
 class Fault(Enum):

@@ -18,7 +18,7 @@ from psycopg.types.composite import CompositeInfo, register_composite
 from sqlalchemy import URL, Connection, Engine, create_engine
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics

@@ -6,7 +6,7 @@ import pytest
 from sqlalchemy import URL, Engine, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.queue import queue_state
 from tests.support.forks import forked
 from tests.support.queues import MakeQueue

@@ -10,7 +10,7 @@ from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, text
 
 from sqlalchemy_brooq import Job
-from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.service import ServiceConnection

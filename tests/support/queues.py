@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.connection import Transactions, short_transaction
+from sqlalchemy_brooq.db.transactions import Transactions, short_transaction
 from tests.support.engines import make_async_engine
 
 FAST_SETTINGS: dict[str, Any] = {

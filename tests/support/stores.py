@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore
 

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, event
 
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.web import Grant, Role, auth, backend, create_app
 from sqlalchemy_brooq.web.backend import CACHE_TTL, Backend, Cache, DatabaseUnavailableError
 from tests.support.rows import insert_jobs

@@ -233,7 +233,7 @@ def test_transaction_that_cannot_commit_releases_its_locks(
 
 def test_server_without_client_checks(make_queue: MakeQueue, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server on Windows rejects the setting with the same error as a value that is out of range."""
-    monkeypatch.setattr("sqlalchemy_brooq.db.connection.CLIENT_CHECK_INTERVAL", -1)
+    monkeypatch.setattr("sqlalchemy_brooq.db.settings.CLIENT_CHECK_INTERVAL", -1)
     event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL shop.tenant = 'a'"))
     queue = make_queue(engine)
 

@@ -14,7 +14,7 @@ from weakref import ref
 from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.db.connection import is_autocommit
+from sqlalchemy_brooq.db.transactions import is_autocommit
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.util.compat import await_, in_greenlet, is_managed_by_zope
 from sqlalchemy_brooq.util.log import late_logger

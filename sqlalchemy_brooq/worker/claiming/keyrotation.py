@@ -11,9 +11,9 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
-from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
 from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time

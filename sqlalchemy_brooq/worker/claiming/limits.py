@@ -19,8 +19,8 @@ from uuid import UUID
 from sqlalchemy import Connection
 
 from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions
-from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.sql import limits as limits_sql
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.models.overrides import apply_override, describe_limits, split_override
 from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.util.log import LogEvent, log

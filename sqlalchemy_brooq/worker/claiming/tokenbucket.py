@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from sqlalchemy_brooq.config import parse_rate
-from sqlalchemy_brooq.db.connection import Rows
+from sqlalchemy_brooq.db.transactions import Rows
 
 DEFAULT_BURST_TIME: Final = 0.1
 """The default ``rate_burst``, in seconds' worth of claims."""

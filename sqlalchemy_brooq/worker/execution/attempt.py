@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
 from sqlalchemy_brooq.config import ResolvedOptions
-from sqlalchemy_brooq.db.connection import LoginHistory
+from sqlalchemy_brooq.db.connecting import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
 from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome
 from sqlalchemy_brooq.payload import ReturnType

@@ -36,9 +36,9 @@ LOAD_CURSOR: Final = load_cursor()
 SAVE_CURSOR: Final = save_cursor()
 SET_MERGE_JOINS: Final = set_merge_joins()
 _MAX_KEY_CHECKS: Final = 10
-"""The most times that the keys of a batch are read again.
+"""How often a locking query may read the keys of a batch again, until two reads in a row return the same keys.
 
-With a condition such as ``random() < 0.1``, two reads never agree.
+A limit is needed because with a condition such as ``random() < 0.1``, two reads never agree.
 """
 _LOCK_TIMEOUT: Final = "500ms"
 """How long the query of a batch waits for a lock.
@@ -51,7 +51,7 @@ class BatchCursor(NamedTuple):
     """The position of a job in its query, after the batches so far. It is stored as a JSON object."""
 
     key: str
-    """The columns of the primary key."""
+    """The names of the primary key's columns, by which a later batch notices that the query has changed."""
     after: Key | None = None
     """The primary key of the last row that was read, or ``None`` before the first row."""
     rows: int = 0
@@ -78,10 +78,10 @@ class AttemptBatch:
         self._cursor: BatchCursor | None = None
 
     def fetch(self, session: Any, statement: AnySelect, size: int) -> list[Any]:
-        """Implement `Claim.next_batch`."""
+        """Return up to *size* rows of *statement* after the job's cursor, for `Claim.next_batch`."""
         if self._is_requested:
             message = "next_batch() was called twice in one attempt; return instead, and the handler is called again"
-            # The handler may be retrying after an error that will not recur.
+            # If the first call has failed, the handler may be retrying it, and the next attempt could succeed.
             raise mark_misuse(LifecycleError(message), repeats=self._cursor is not None)
         self._is_requested = True
         if api.resolve_session("next_batch", session) is not self._session:
@@ -94,18 +94,18 @@ class AttemptBatch:
         keyset = Keyset(statement)
         cursor = self._load_cursor(keyset.name)
 
-        # An extra key shows whether another batch follows. A locking query reads none, because it would lock that row.
+        # One extra key shows whether another batch follows. A query with FOR UPDATE omits it, to leave its row unlocked.
         limit = size if keyset.locks_rows else size + 1
         keys, rows = self._read(keyset, statement, cursor.after, size, limit)
         batch = keys[:size]
-        # If a row has left the range since its key was read, its new key may belong to a later batch.
+        # A row is missing if its primary key has changed since the keys were read. It may now belong to a later batch.
         self._has_more = len(keys) == limit or len(rows) < len(batch)
         after = batch[-1] if batch else cursor.after
         self._cursor = cursor._replace(after=after, rows=cursor.rows + len(rows), batches=cursor.batches + 1)
         return rows
 
     async def afetch(self, session: Any, statement: AnySelect, size: int) -> list[Any]:
-        """Implement `Claim.anext_batch`."""
+        """Call `fetch` with an ``AsyncSession``, for `Claim.anext_batch`."""
         return await api.run_sync("anext_batch", session, lambda target: self.fetch(target, statement, size))
 
     def finish(self, outcome: Outcome) -> Outcome:
@@ -127,7 +127,7 @@ class AttemptBatch:
         return replace(outcome, progress=Progress(self._cursor.rows, None, None))
 
     def save(self) -> None:
-        """Write the cursor, and have the commit wake a worker for the next batch. Write the outcome first."""
+        """Write the cursor, and have the commit wake a worker for the next batch. Call this after the fence."""
         if self._cursor is None:
             return
         self._connection.execute(SAVE_CURSOR, {"id": self._claim.id, "json": json.dumps(self._cursor._asdict())})
@@ -146,12 +146,12 @@ class AttemptBatch:
             self._session.flush()  # before _LOCK_TIMEOUT is set, which must not apply to the handler's writes
         with _batch_settings(execute):
             keyset.check_bounds(execute)
-            if after is None:  # only once, because it may read all rows
+            if after is None:  # only in the first batch, because this check may read all rows
                 keyset.check_no_null_keys(execute)
             types = execute(keyset.types()).one()
             keys = _find_keys(execute, keyset, after, types, limit)
-            # After waiting for a lock, PostgreSQL returns a changed key in the place of the old one. Keys that are
-            # found twice were locked the first time, so they are in order.
+            # If a row's key changes while FOR UPDATE waits for it, PostgreSQL returns the new key at the old position,
+            # out of order. If a second read returns the same keys, the first had locked them all, so they are in order.
             if keyset.locks_rows:
                 for _ in range(_MAX_KEY_CHECKS):
                     previous, keys = keys, _find_keys(execute, keyset, after, types, limit)
@@ -177,7 +177,10 @@ class AttemptBatch:
 
 @contextmanager
 def _batch_settings(execute: Callable[..., Any]) -> Iterator[None]:
-    """Apply the settings for the queries of a batch. After an error, the attempt's rollback restores them."""
+    """Turn off merge joins and limit lock waits in the block, which reads a batch. A lock timeout retries the batch.
+
+    The previous settings are restored at the end of the block or, after an error, by the attempt's rollback.
+    """
     merge_joins = execute(SET_MERGE_JOINS, {"enabled": "off"}).scalar()
     lock_timeout = execute(set_lock_timeout(), {"limit": _LOCK_TIMEOUT}).scalar()
     try:

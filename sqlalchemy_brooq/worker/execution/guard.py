@@ -9,18 +9,13 @@ from sqlalchemy import Connection, Engine, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session, SessionTransaction
 
-from sqlalchemy_brooq.db.connection import (
-    READ_COMMITTED,
-    SocketHandle,
-    SocketTimeout,
-    check_out,
-    enable_client_checks,
-    end_with_client,
-    is_autocommit,
-)
+from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, format_error, sqlstate, standard_errors
+from sqlalchemy_brooq.db.settings import enable_client_checks, end_with_client
+from sqlalchemy_brooq.db.sockets import SocketHandle, SocketTimeout
 from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.switchover import watch_for_switchover
+from sqlalchemy_brooq.db.transactions import READ_COMMITTED, is_autocommit
 from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse
 from sqlalchemy_brooq.models import BIND_ARGUMENTS
 from sqlalchemy_brooq.producer.orm.session import expect_discard

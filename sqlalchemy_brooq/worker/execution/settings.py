@@ -27,6 +27,7 @@ _ADVICE: Final = {
     ),
     READ_ONLY_TRANSACTION: "the task must not make it read-only; use a separate session for that",
 }
+"""The fix to suggest for each SQLSTATE that a handler's settings can cause in the worker's statements."""
 
 
 @contextlib.contextmanager

@@ -19,11 +19,12 @@ from sqlalchemy import Executable
 from sqlalchemy.exc import DBAPIError
 
 from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.db.connection import Rows, reconnect_delays
+from sqlalchemy_brooq.db.connecting import reconnect_delays
 from sqlalchemy_brooq.db.errors import is_transient
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import messages as messages_sql
 from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED, RECEIVED_PREFIX, load_steps, save_step, update_owned
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.errors import LeaseLost, ResultUnavailable, StepFailed, mark_misuse, message_timeout
 from sqlalchemy_brooq.models import read_predecessors
 from sqlalchemy_brooq.states import JobState, Parent

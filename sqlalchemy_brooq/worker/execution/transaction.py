@@ -17,12 +17,13 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, SocketHandle
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.db.errors import (
     LOCK_ERRORS,
     is_row_rejected,
     sqlstate,
 )
+from sqlalchemy_brooq.db.sockets import SocketHandle
 from sqlalchemy_brooq.db.sql.catalog import is_blocking_lock_holder
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
@@ -50,8 +51,9 @@ class LockConflict(BrooqError, RuntimeError):  # noqa: N818
 class AttemptTransaction:
     """The transaction in which one attempt is settled.
 
-    Exceptions raised before the attempt is concluded propagate, and the `Runner` settles the attempt. After a later
-    exception, this class fails the attempt itself. The exception then propagates only for the middleware and the log.
+    An exception before `Attempt.begin_settling` propagates, and the `Runner` settles the attempt. After that call, the
+    `Runner` can no longer do so, and this class fails the attempt itself. The exception then propagates only for the
+    middleware and the log.
 
     Args:
         tracker: Is told whether the outcome was committed.
@@ -98,7 +100,7 @@ class AttemptTransaction:
     async def run_async(
         self, session: AsyncSession, outcome: Outcome | Callable[[AsyncSession], Awaitable[Outcome]]
     ) -> None:
-        """Run the steps of `run_sync` without blocking the event loop."""
+        """Run the transaction and close *session*, like `run_sync` but without blocking the event loop."""
         with self._settling(session.sync_session):
             try:
                 if callable(outcome):
@@ -120,6 +122,7 @@ class AttemptTransaction:
 
     @contextlib.contextmanager
     def _calling_handler(self) -> Iterator[AttemptBatch]:
+        """Offer `Claim.next_batch` to the handler in the block, and then check that its transaction is intact."""
         state = claim_state(self._claim)
         state.batch = self._batch = AttemptBatch(self._claim, self._guarded.session, self._guarded.connection)
         self._in_handler = True
@@ -145,7 +148,7 @@ class AttemptTransaction:
                 # If the commit succeeded and only its response was lost, the fence rejects this second outcome.
                 self._tracker.fail(attempt, error)
                 raise
-        if self._outcome is None:  # the watchdog or the heartbeat concluded the attempt first
+        if self._outcome is None:  # the watchdog or the heartbeat has abandoned the handler
             return
         if self._committed:
             self._tracker.mark_written(attempt, self._outcome)
@@ -169,11 +172,11 @@ class AttemptTransaction:
         self._attempt.start_connecting()
         self._begin()
         if not self._attempt.finish_connecting():
-            self._claim.check()  # raises the reason why the attempt was given up
+            self._claim.check()  # raises the reason why the attempt was abandoned
 
     @contextlib.contextmanager
     def _ping_timeout(self, socket: SocketHandle) -> Iterator[None]:
-        # If the ping takes longer than CONNECT_TIMEOUT, opening a new connection is quicker than waiting.
+        """Have the watchdog abort a ping after `CONNECT_TIMEOUT`. A new connection is then quicker than waiting."""
         self._attempt.watch_connection(socket, max_wait=CONNECT_TIMEOUT)
         try:
             yield
@@ -185,7 +188,7 @@ class AttemptTransaction:
         session = self._guarded.session
         jobs = _chained_jobs(self._claim)
         if jobs:
-            session.flush()  # separately, because its errors are the handler's own
+            session.flush()  # outside the next block, which would blame the handler's SQL errors on its settings
             with explain_changed_settings(self._claim):
                 if any(map(conflict_key, jobs)):
                     self._enqueue_keyed(jobs)
@@ -217,13 +220,17 @@ class AttemptTransaction:
                     raise
 
     def _begin_settling(self, outcome: Outcome) -> Outcome | None:
+        """Return the outcome to write, or ``None`` if the handler was abandoned and its attempt has another outcome."""
         self._attempt.watch_connection(self._guarded)
         if self._attempt.begin_settling():
             self._outcome = self._attempt.add_details(outcome)
         return self._outcome
 
     def _try_commit(self, outcome: Outcome) -> bool:
-        """Write *outcome* and commit, unless the lease is lost. Return False if a locked row needs another try."""
+        """Write *outcome* and commit, unless the lease is lost.
+
+        Return False if another transaction has locked the job's row, so that the caller has to try again.
+        """
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
         with explain_changed_settings(claim):
             if outcome is SUCCESS and store.mark_done(connection, claim):
@@ -247,11 +254,14 @@ class AttemptTransaction:
         # PostgreSQL cannot detect this deadlock, because we poll instead of waiting for the lock.
         if connection.scalar(is_blocking_lock_holder(), {"job_id": claim.id}):
             raise LockConflict(f"job {claim.id} is locked by a transaction that is waiting for the handler's writes")
-        attempt.watch_connection(self._guarded)  # the server has responded
+        attempt.watch_connection(self._guarded)  # restarts the deadline, because the server has responded
         return False
 
     def _write(self, outcome: Outcome) -> tuple[bool, bool]:
-        """Call `store.settle_one`. If the database rejects the progress or the result, try again without it."""
+        """Write *outcome*, and return whether the fence has matched and whether the resolver has work.
+
+        If the database rejects the outcome's progress or result, write the outcome without that value.
+        """
         connection = self._guarded.connection
         if (simpler := outcome.simplified()) is None:
             return store.settle_one(connection, self._claim, outcome)

@@ -15,10 +15,10 @@ from uuid import UUID
 
 from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.errors import isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import hooks as sql
 from sqlalchemy_brooq.db.sql.dependencies import edge_parameters
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.util.uuid7 import MIN_ID, new_id
 from sqlalchemy_brooq.worker.service import ChunkSize, RejectionLog

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.claim import claim_state
-from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
+from sqlalchemy_brooq.db.connecting import MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.db.sql.leases import ISOLATED_REQUEUES
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import JobState

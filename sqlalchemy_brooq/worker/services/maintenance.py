@@ -18,13 +18,14 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db import errors
-from sqlalchemy_brooq.db.connection import PrivateConnection, Rows, Transactions
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql.catalog import table_identity
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_statement_timeout
 from sqlalchemy_brooq.db.sql.schedules import lateness
+from sqlalchemy_brooq.db.transactions import Rows, Transactions
 from sqlalchemy_brooq.states import TERMINAL, JobState
 from sqlalchemy_brooq.telemetry.metrics import Sample, SampleCache, SampleKind
 from sqlalchemy_brooq.util import short_repr

@@ -8,7 +8,7 @@ from typing import Final
 
 from sqlalchemy_brooq.claim import counted_attempts
 from sqlalchemy_brooq.config import Config, format_timeout
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration

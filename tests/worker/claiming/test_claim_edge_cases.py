@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.connection import PrivateConnection
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.claiming.search import MAX_RESULT_AGE
 from sqlalchemy_brooq.worker.store import CLAIM, request_parameters

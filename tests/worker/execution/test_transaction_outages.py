@@ -110,7 +110,7 @@ def test_silently_dropped_connection_is_replaced(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, driver: str
 ) -> None:
     monkeypatch.setattr("sqlalchemy_brooq.worker.execution.transaction.CONNECT_TIMEOUT", 1)
-    monkeypatch.setattr("sqlalchemy_brooq.db.connection.PING_AFTER", 0)
+    monkeypatch.setattr("sqlalchemy_brooq.db.connecting.PING_AFTER", 0)
 
     async def async_handler(claim: brooq.Claim, session: AsyncSession) -> None:
         pass
