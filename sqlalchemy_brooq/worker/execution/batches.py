@@ -94,7 +94,7 @@ class AttemptBatch:
         keyset = Keyset(statement)
         cursor = self._load_cursor(keyset.name)
 
-        # One extra key shows whether another batch follows. A query with FOR UPDATE omits it, to leave its row unlocked.
+        # One extra key shows whether another batch follows. A query with FOR UPDATE omits it, to leave its row free.
         limit = size if keyset.locks_rows else size + 1
         keys, rows = self._read(keyset, statement, cursor.after, size, limit)
         batch = keys[:size]

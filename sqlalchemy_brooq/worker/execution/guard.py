@@ -127,7 +127,8 @@ class GuardedSession:
             log.warning("could not close a session; discarding its connection: %s", format_error(error))
             self._is_broken = True
         finally:
-            self.release_connection()
+            with contextlib.closing(self._socket):  # `abort` may still be needed: asyncpg waits for the server to close
+                self._check_in()
 
     def abort(self) -> None:
         """Break the connection, so that the server releases its locks and no thread waits for it. Thread-safe."""
@@ -136,14 +137,9 @@ class GuardedSession:
             self._socket.abort()
 
     def release_connection(self) -> None:
-        """Return the connection that `begin` has checked out. A session only returns those that it took itself."""
+        """Return the connection to the pool while the application is still running, out of the reach of `abort`."""
         self._socket.close()
-        if (connection := self._checked_out) is not None:
-            if self._is_broken:
-                with contextlib.suppress(Exception):
-                    connection.invalidate()
-            with contextlib.suppress(Exception):
-                connection.close()
+        self._check_in()
 
     def add_connection(self, connection: Connection) -> None:
         """Guard a *connection* that has joined the session: a second bind, or a new one after a rollback."""
@@ -197,6 +193,15 @@ class GuardedSession:
             connection.connection.invalidate(soft=True)  # the pool must replace it, since its mode is not restored
             driver: Any = connection.connection.dbapi_connection
             connection.dialect.set_isolation_level(driver, READ_COMMITTED)
+
+    def _check_in(self) -> None:
+        """Close the connection that `begin` has checked out. A session only closes those that it has taken itself."""
+        if (connection := self._checked_out) is not None:
+            if self._is_broken:
+                with contextlib.suppress(Exception):
+                    connection.invalidate()
+            with contextlib.suppress(Exception):
+                connection.close()
 
     def _stop_guarding(self) -> None:
         _guards.pop(self.session, None)
