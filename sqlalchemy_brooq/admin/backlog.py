@@ -20,9 +20,9 @@ MINUTES: Final = 60
 RECENT_MINUTES: Final = 10
 """The period over which rates are averaged."""
 LATE_SECONDS: Final = 60
-"""The latency from which a topic is late."""
+"""A topic is late once its oldest ready job has waited for this many seconds."""
 STEADY_SHARE: Final = 0.05
-"""Counts that differ by no more than this share, or by one job, count as equal."""
+"""The backlog is steady if the enqueued and finished counts differ by at most this fraction, or by one job."""
 
 
 @dataclass(frozen=True)
@@ -43,21 +43,21 @@ class Traffic:
         }
 
     def per_minute(self, counts: Sequence[int]) -> float:
-        """Return the average of the last few *counts*."""
+        """Return the jobs per minute for *counts*, the latest minutes of a series. The last minute is not over yet."""
         return sum(counts) / ((self.as_of - self.throughput.bucket_starts[-len(counts)]) / MINUTE)
 
 
 class Backlog:
-    """The traffic of some *topics*, and what it means for their ready jobs.
+    """The rates at which the jobs of *topics* are enqueued and finished, and a forecast for their ready jobs.
 
     Attributes:
         enqueued, finished: Jobs in each of the `minutes`.
         recently_enqueued, recently_finished: Jobs in the last `RECENT_MINUTES`.
         enqueue_rate, finish_rate: Jobs per minute in that period.
-        moving: The ready jobs of the topics that are finishing jobs.
-        time_left: When the slowest of those topics will have finished the jobs that are ready now.
-        stalled: The ready jobs of the topics that are stopped, or late without finishing any, by topic.
-        unestimated: The other ready jobs, such as a backfill between two batches.
+        moving: The number of ready jobs in the topics that have recently finished jobs.
+        time_left: How long the slowest of those topics needs for the jobs that are ready now.
+        stalled: The number of ready jobs in each topic that is paused, held or unserved, or is late and finishes none.
+        unestimated: The number of other ready jobs, which have no forecast, such as a backfill between two batches.
     """
 
     def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview]) -> None:
@@ -89,7 +89,7 @@ class Backlog:
 
     @property
     def trend(self) -> Literal["empty", "growing", "shrinking", "steady"]:
-        """How the backlog changes. Without ready jobs, a surplus of new jobs is only scheduled for later."""
+        """How the backlog changes. It is ``empty`` without ready jobs, even if many are scheduled for later."""
         if self.is_known and not (self.moving or self.stalled or self.unestimated):
             return "empty"
         if abs(self.recently_enqueued - self.recently_finished) <= max(STEADY_SHARE * self.recently_finished, 1):
@@ -98,7 +98,7 @@ class Backlog:
 
 
 def get_traffic(transactions: Transactions, *, timeout: timedelta) -> Traffic:
-    """Count the jobs of the last hour. Those that retention has deleted are missing from both counts."""
+    """Count the jobs of the last hour. Jobs that retention has deleted are missing from both counts."""
     hour = stats.throughput(transactions, MINUTE * MINUTES, MINUTES, timeout=timeout)
     minutes = hour.bucket_starts
     ((recent,),) = fetch_rows(transactions, stats_sql.count_enqueued(minutes[0], stats.MAX_EXACT_JOBS + 1), timeout)

@@ -84,7 +84,7 @@ class BulkResult:
     cleared: int = 0
     """Jobs that cannot be replayed because their payload was cleared."""
     duplicate: int = 0
-    """Jobs that cannot be replayed yet because an unfinished job holds their unique key."""
+    """Jobs that cannot be replayed yet because an unfinished job has their unique key."""
     suspended: int = 0
     """Jobs that cannot be retried because they sleep, or wait for a message or for their parents."""
     locked: int = 0
@@ -260,13 +260,18 @@ def set_paused(
 
 @dataclass(slots=True)
 class _BulkAction:
+    """Applies one change to many jobs, a chunk per transaction, and retries the jobs that were locked."""
+
     transactions: Transactions
     write: Callable[[Connection, list[UUID], JobChanges], Mapping[UUID, bool]]
-    """Changes the jobs that it can without waiting, and returns whether each starts a hook, by ID."""
+    """Changes the unlocked, eligible jobs of a chunk. Maps the ID of each changed job to whether that starts a hook."""
     statuses: Executable
     """Selects what `skip` needs to know about the jobs in the array ``job_id``."""
     skip: Callable[[Any], bool]
-    """Counts an unchanged job as skipped, or returns false if it is eligible and must therefore have been locked."""
+    """Takes the `statuses` row of a job that was not changed, counts the reason in `counts`, and returns true.
+
+    It returns false if there is no such reason. The job must then have been locked, and is tried again.
+    """
     counts: BulkResult
     locked: IdList = field(default_factory=IdList)
 

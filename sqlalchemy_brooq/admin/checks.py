@@ -58,9 +58,12 @@ MAX_TESTED_VERSION: Final = 18
 MAX_STANDBY_LAG: Final = 1_000_000  # transactions
 DEAD_ROW_THRESHOLD: Final = 20_000
 DEAD_ROW_RATIO: Final = 0.5
-"""Dead rows are a problem once they reach both the threshold and this ratio. Autovacuum should start at 0.02."""
+"""Dead rows are a problem once they reach both `DEAD_ROW_THRESHOLD` and this fraction of all rows.
+
+For comparison, autovacuum should start at 0.02.
+"""
 MIN_LEASE_GRACE: Final = timedelta(minutes=1)
-"""How long an expired lease may wait for a reaper, unless the reaper period calls for more."""
+"""An expired lease is a problem if its job is not requeued within this time, and within two reaper periods."""
 _NOT_COMPARED: Final = "skipped (only the newer sqlalchemy-brooq knows the definitions of this revision)"
 MAX_LISTED_TOPICS: Final = 10
 REQUEUE_THRESHOLD: Final = 3
@@ -158,7 +161,8 @@ def run_checks(
 def check_startup(connection: Connection, queue_name: str | None = None) -> None:
     """Raise `SchemaMismatch` for the wrong table, and warn about other conditions under which jobs cannot run.
 
-    These are not errors, because the worker recovers without a restart: after a ``GRANT``, or a standby's promotion.
+    The other conditions are only warnings, because the worker recovers from them without a restart, for example after a
+    ``GRANT`` or the promotion of a standby.
     """
     connection.connection.driver_connection.prepare_threshold = None  # type: ignore[union-attr]  # for a pooler
     connection.detach()  # otherwise it would stay open in a pool that the worker may never use
@@ -254,7 +258,10 @@ def _measure_skew(connection: Connection) -> tuple[float, float]:
 
 
 def check_isolation(connection: Connection, database: Database) -> Iterator[Finding]:
-    """Report a default isolation level that the transactional tasks of *database* would silently lose."""
+    """Report a problem if the default isolation level is stricter than READ COMMITTED.
+
+    The transactional tasks of *database* run in READ COMMITTED, so they would silently lose the stricter guarantees.
+    """
     if level := database.find_strict_isolation(connection):
         yield _problem(
             f"the default isolation level is {level}, but transactional tasks run in READ COMMITTED",

@@ -42,7 +42,7 @@ MAX_LISTED: Final = 20
 MAX_COUNTED: Final = 10_000
 """How many parents and children are counted."""
 MIN_SPEED_INTERVAL: Final = timedelta(seconds=1)
-"""How long a job must have worked before its speed is known. Workers write the progress about once a second."""
+"""How long a job must have run before its speed is shown. Workers write the progress only about once a second."""
 _ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
@@ -333,7 +333,8 @@ def _explain(fetch: _Fetch, job: Any, parents: Relatives, messages: list[Message
 
 
 def _explain_blocked(fetch: _Fetch, job: Any, parents: Relatives) -> Reason:
-    # waits_for may not be among the listed parents, and is outdated until a worker has looked at the job.
+    # Try the parent in waits_for first, which may be missing from the short list of parents. It may also have finished
+    # before the resolver has updated the job, so fall back to that list.
     for parent in (*fetch(jobs_sql.parents(job.id, 1, job.waits_for)), *parents.jobs):
         if parent.state in _UNFINISHED:
             label = BLOCKED if parent.is_blocked else parent.state
@@ -383,7 +384,7 @@ def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
     heads = fetch(fifo_head(job.topic, job.concurrency_key)) if is_fifo else ()
     ahead = next((head.id for head in heads if head.id != job.id), None)
     override = next((to_override(row).redacted(redactor) for row in fetch(overrides_sql.overrides([job.topic]))), None)
-    # During a deploy, workers can have different limits. Those with a free slot decide.
+    # During a deploy, workers can have different limits. Report a limit only if it stops every worker with a free slot.
     free = [worker for worker in workers if worker.busy < worker.slots]
     is_key_spent = waits.key_token is not None
     limits = [_find_limit(worker, job.topic, override, running, ahead, is_key_spent) for worker in free or workers]
@@ -397,7 +398,11 @@ def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
 def _find_limit(
     worker: Any, topic: str, override: Override | None, running: Sequence[Any], ahead: UUID | None, is_key_spent: bool
 ) -> Reason | None:
-    """Return the limit that keeps *worker* from claiming the job. *ahead* precedes the job in the order of its key."""
+    """Return the limit that keeps *worker* from claiming a ready job, or ``None``.
+
+    *running* has the rows of `running_by_worker`. *ahead* is the job that comes first in the FIFO order of the job's
+    key, if that is another job. *is_key_spent* means that the key has no rate limit token left.
+    """
     limits = apply_override(worker.limits.get(topic, {}), override.limits if override else {})
     if limits.get("fifo") and ahead:
         return Reason("fifo", "held by fifo, behind an earlier job with the same key", ahead)

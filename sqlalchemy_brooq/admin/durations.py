@@ -54,7 +54,7 @@ def topic_durations(
 
     def read_up_to(limit: int) -> Durations:
         ((finished,),) = fetch_rows(transactions, durations_sql.count_finished(starts[0], limit + 1), timeout)
-        # A limit for each bucket, because the latest jobs of the whole period would not show when a change began.
+        # Limit each bucket separately. One limit for the whole period would leave the earlier buckets empty.
         sample_size = limit // buckets if finished > limit else None
         statement = durations_sql.percentiles(topic, starts[0], width, buckets, sample_size or limit)
         found = {row.bucket: _to_percentiles(row) for row in fetch_rows(transactions, statement, timeout)}

@@ -82,7 +82,7 @@ class JobQuery:
     search: str | None = None
     """A full or short ID, a key, a value anywhere in the payload, or a part of ``last_error`` in any case."""
     redactor: Redactor = field(default_factory=Redactor, repr=False, compare=False)
-    """`search` skips what this hides."""
+    """The masks. `search` does not look at the fields that they hide."""
     any_time: bool = False
     """Search finished jobs of any age, instead of the `DEFAULT_PERIOD`."""
 
@@ -123,14 +123,14 @@ class JobQuery:
 
     @property
     def by_end(self) -> bool:
-        """Whether `get_page` sorts by finish time instead of by ID, so that an index can serve the query."""
+        """Whether only finished jobs can match. `get_page` then sorts by finish time, for which they have an index."""
         return self.possible_states <= TERMINAL
 
     @property
     def period(self) -> TimeBound | None:
         """How far back a bounded search looks for finished jobs; ``None`` if it needs no bound.
 
-        The table may hold millions of them. Unless an index narrows the search anyway, it covers the `DEFAULT_PERIOD`
+        The table may have millions of finished jobs. Unless an index narrows the search, it covers the `DEFAULT_PERIOD`
         before `ended_until` or now. `since` and `until` replace that default, as they do in the commands.
         """
         if self.ended_since is not None:
@@ -384,7 +384,10 @@ def count_jobs(transactions: Transactions, query: JobQuery, *, limit: int, timeo
 
 
 def count_states(transactions: Transactions, query: JobQuery, *, timeout: timedelta) -> dict[JobState, int]:
-    """Count the jobs that would match *query* if it asked for one state, for each state that its filters allow."""
+    """Count the jobs in each state that match *query*, ignoring its own `states` filter.
+
+    States that its other filters rule out are omitted.
+    """
     query = replace(query, states=frozenset(JobState))
     counts = dict(fetch_rows(transactions, jobs_sql.count_states(query.conditions(bounded=True)), timeout))
     return {state: counts.get(state, 0) for state in JobState if state in query.possible_states}

@@ -93,7 +93,10 @@ def change_override(
     attribution: Attribution,
     timeout: timedelta = timedelta(0),
 ) -> bool:
-    """Call `change_limits` in a transaction of its own. A *timeout* of zero means no limit."""
+    """Set or remove limits of *topic* at run time, in a transaction of its own; return whether anything changed.
+
+    A *timeout* of zero means no limit.
+    """
     with transactions() as connection:
         connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(timeout)})
         return change_limits(connection, topic, limits, attribution)

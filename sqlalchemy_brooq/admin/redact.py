@@ -29,17 +29,17 @@ NOT_IN_JSON: Final = {"exclude": True}
 
 _NON_ASCII: Final = re.compile(r"[^\x00-\x7f]")
 _TOKEN: Final = re.compile(r'(?P<string>"(?:[^"\\]++|\\.)*+")(?P<colon>\s*+:\s*+)?|[{}\[\]]|[^\s{}\[\],:"]++')
-"""An object key with its colon, a bracket or a scalar, in valid JSON."""
+"""Matches one token of valid JSON: an object key with its colon, a bracket or a scalar."""
 _PUNCTUATION: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|\{\}|\[\]|(?P<open>[{\[])|(?P<close>[}\]])|(?P<comma>, ?)')
-"""A bracket or a comma, in valid JSON. Strings and empty containers match without a group, to skip them."""
+"""Matches a bracket or a comma in valid JSON. Strings and empty containers match without a group, to be skipped."""
 _MAX_INDENTED_DEPTH: Final = 10
 _INDENT: Final = "    "
 _UNSUPPORTED_MASK: Final = re.compile(r"[*,]|\[\d*\]|^\$\.|\.\d+(\.|$)|(^|\.)(\s|\.|$)|\s(\.|$)")
-"""Wildcards, lists, JSONPath, array indexes, and names that are empty or surrounded by spaces."""
+"""Matches mask syntax that would hide nothing: wildcards, lists, JSONPath, array indexes, and empty or padded names."""
 _TEXT_FIELDS: Final = ("last_error", *OPTION_COLUMNS)
 """The columns other than JSON documents that can hold application data."""
 _ERROR_MASKS: Final = frozenset({("last_error",), ("errors", "error"), ("errors", "traceback")})
-"""The fields that repeat the message of an exception."""
+"""The paths of all fields that contain an exception's message. They are masked together, so that none reveals it."""
 _ARRAY_INDEX: Final = re.compile(r"\s*[+-]?\d+\s*")
 """A superset of the path elements that PostgreSQL accepts as an array index."""
 
@@ -76,7 +76,10 @@ class Redactor:
         return frozenset(mask[-1] for mask in self._applied) if self._masks else frozenset()
 
     def covers(self, path: Sequence[str]) -> bool:
-        """Return whether *path* may lead to or into a hidden value. A number may be a key or an array index."""
+        """Return whether a mask hides the value at *path*, such as ``["payload", "card"]``, or one of its parents.
+
+        A number in *path* may be an object key or an array index, so both readings are tried.
+        """
         return any(_passes_through(path, mask) for mask in self._applied)
 
     def redact(self, document: RawJson, *parents: str) -> RawJson:
@@ -127,7 +130,7 @@ class Redactor:
 
 
 def validate_masks(masks: Iterable[str]) -> list[str]:
-    """Return *masks* as a list, or raise `ConfigError` for a syntax with which one would hide nothing."""
+    """Return *masks* as a list. Raise `ConfigError` for unsupported syntax like ``items[*]``, which hides nothing."""
     masks = _to_list(masks)
     hint = "use one name or dotted path per mask, without wildcards or array indexes, such as items.price"
     if problems := [f"mask {mask!r} is not supported: {hint}" for mask in masks if _UNSUPPORTED_MASK.search(mask)]:

@@ -109,7 +109,7 @@ def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:
 def run_now(transactions: Transactions, name: str) -> UUID:
     """Enqueue an extra job of a schedule, whatever its status and ``overlap``, and return the job's ID.
 
-    With ``overlap="skip"``, ticks are dropped until it has ended, and so have the jobs that it overlaps.
+    With ``overlap="skip"``, ticks are then dropped until this job and the schedule's earlier jobs have all finished.
 
     Raises:
         ScheduleNotFoundError: There is no such schedule.

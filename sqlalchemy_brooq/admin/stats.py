@@ -48,11 +48,11 @@ ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
 _LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "held", "held_keys", "override", "unserved"})
-"""The fields that do not count jobs. They take a few index lookups per topic, and cannot be estimated."""
+"""The fields of `TopicCounts` that are not job counts. They are cheap to look up, and are never estimated."""
 _WAITING: Final = ("ready", "scheduled", "blocked", "failed")
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
-"""Statements with one row per topic, by the names of the fields that they select."""
+"""Maps the names of some fields of `TopicCounts` to the statement that selects them, with one row per topic."""
 
 
 class Counts(NamedTuple):
@@ -157,14 +157,15 @@ class Throughput:
 class DeadJobs:
     """Up to `MAX_FAILURES` dead jobs, latest first: (id, topic, died_at).
 
-    No index has the dead jobs, so finding them takes a scan of all jobs of the period. Several statistics share it.
+    Dead jobs have no index of their own, so finding them scans all jobs that finished in the period. Several statistics
+    therefore share one result.
     """
 
     rows: Sequence[Any]
 
     @property
     def is_complete(self) -> bool:
-        """Whether these are all of them."""
+        """Whether `rows` has all dead jobs of the period, and was not cut off at `MAX_FAILURES`."""
         return len(self.rows) < MAX_FAILURES
 
 
@@ -272,14 +273,17 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
 
 
 def measure_volume(transactions: Transactions, limit: int, *, timeout: timedelta) -> Volume:
-    """Count up to *limit* jobs of each kind."""
+    """Count the waiting jobs, and the jobs finished in the last hour and the last day. Each count stops at *limit*."""
     return Volume(*fetch_rows(transactions, stats_sql.volume(limit), timeout)[0])
 
 
 def overview_counts(
     transactions: Transactions, topics: Collection[str] = (), *, last_day: bool = True, timeout: timedelta
 ) -> Counts:
-    """Run the queries of `topic_overview` that read many jobs, including that for the *last_day* or not."""
+    """Run the expensive queries of `topic_overview`, so that the caller can cache their result.
+
+    If not *last_day*, the jobs that finished in the last day are not counted.
+    """
     waiting = stats_sql.waiting(topics).add_columns(*stats_sql.count_scheduled_by_kind())
     queries: _Queries = {
         (*_WAITING, "failed_scheduled", "awaiting_message"): waiting,
@@ -301,8 +305,8 @@ def topic_overview(
 ) -> list[TopicOverview]:
     """Count unfinished jobs and those finished in the last day, sorted by topic. Counts that time out are ``None``.
 
-    *counts* is an earlier result of `overview_counts`, and *day* supplies the last day if that lacks it. Pauses, holds,
-    latencies and running jobs are always current.
+    *counts* is a cached result of `overview_counts`. If it lacks the last day, *day* supplies that count. Pauses,
+    holds, latencies and running jobs are always current.
 
     Raises:
         QueryTimeout: Some queries timed out and the others found no topics.
@@ -366,12 +370,15 @@ def throughput(
 
 
 def bucket_index(unix_time: float, starts: Sequence[datetime], width: timedelta) -> int:
-    """Return the index of the bucket that starts at *unix_time*. One that has begun meanwhile counts as the last."""
+    """Return the index of the bucket that starts at *unix_time*.
+
+    A bucket that has begun since *starts* was computed is merged into the last one.
+    """
     return min(round((unix_time - starts[0].timestamp()) / width.total_seconds()), len(starts) - 1)
 
 
 def _replace_dead(result: Throughput, dead: DeadJobs) -> None:
-    """Make the dead jobs of an estimate exact, because a sample would miss a few failures."""
+    """Replace the estimated counts of dead jobs in *result* with exact ones, because a sample misses rare failures."""
     buckets, start = len(result.bucket_starts), result.bucket_starts[0].timestamp()
     for series in result.topics.values():
         series.dead[:] = [0] * buckets
@@ -385,7 +392,7 @@ def _empty_series(buckets: int) -> Series:
 
 
 def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[LeaseHolder]:
-    """Return the workers that hold leases, sorted by name."""
+    """Return the workers that have leases, sorted by name."""
     return [LeaseHolder(**row._asdict()) for row in fetch_rows(transactions, stats_sql.lease_holders(), timeout)]
 
 
@@ -401,7 +408,7 @@ def unserved_topics(transactions: Transactions, *, timeout: timedelta) -> list[s
 
 
 def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
-    """Return the topics that have a live worker or a waiting job. No index could find those of finished jobs."""
+    """Return the topics that have a live worker or a waiting job. Finished jobs have no index by topic."""
     statements = workers_sql.served_topics(), stats_sql.ready_ages()
     return {row[0] for statement in statements for row in fetch_rows(transactions, statement, timeout)}
 

@@ -104,7 +104,7 @@ def _explain_holds(holds: TopicHolds) -> Iterator[Reason]:
 
 
 def _explain_limits(limits: dict[str, Any], workers: Sequence[Any], leases: Sequence[Any]) -> Iterator[Reason]:
-    """Yield what holds back the ready jobs of a topic that has *workers*."""
+    """Yield the reasons why a topic's ready jobs wait although it has *workers*: limits, or no free slot."""
     by_worker = {holder.worker: holder.leases for holder in leases}
     processing = sum(by_worker.values())
     if (limit := limits.get("global_concurrency")) and processing >= limit:

@@ -17,7 +17,10 @@ from sqlalchemy_brooq.states import BLOCKED, UNFINISHED, UNSUCCESSFUL
 
 MAX_JOBS: Final = 5_000
 MAX_RELATIVES: Final = 2_000
-"""How many parents, and how many children, of one job are read. It leaves room for the jobs after a huge fan-out."""
+"""How many parents, and how many children, of one job are read.
+
+It is below `MAX_JOBS`, so that one huge fan-out does not crowd out the jobs that follow it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +47,7 @@ class Member:
 
 
 class Workflow:
-    """The members of a workflow, and which of them hold up the others.
+    """The jobs of a workflow, and which of them keep other jobs from running.
 
     Attributes:
         jobs: The members by ID.
@@ -62,7 +65,7 @@ class Workflow:
         }
 
     def find_blocker(self, job_id: UUID) -> Member | None:
-        """Return the nearest blocking job among the ancestors that hold up a job."""
+        """Return the nearest ancestor that keeps a job from running and does not wait for a parent itself, if any."""
         queue, seen = [self.jobs[job_id]], {job_id}
         for job in queue:
             for parent in self._obstacles(job):

@@ -34,7 +34,7 @@ class _Group(click.Group):
 
 
 def _with_suggestion(error: click.NoSuchOption) -> click.UsageError:
-    """Replace click's suggestion, which knows only the spelling, and not the names that other queues use."""
+    """Return *error* with a better suggestion: click only finds typos, not the option names of other job queues."""
     parameters = error.ctx.command.params if error.ctx else ()
     known = [flag.removeprefix("--") for parameter in parameters for flag in parameter.opts if flag.startswith("--")]
     hint = suggest_name(error.option_name.removeprefix("--"), known, lambda name: name.replace("_", "-"), "--")

@@ -169,7 +169,7 @@ def check_command(
 
 
 def _group_by_table(queues: Sequence[Queue], schema: str | None) -> list[list[Queue]]:
-    """Group the queues that share a table. Their URLs may differ, so ask the servers."""
+    """Group the queues that use the same ``job`` table. Different URLs can lead to one table, so ask the servers."""
     groups: dict[object, list[Queue]] = {}
     for queue in queues:
         table: object = queue  # if it cannot connect, its checks report why

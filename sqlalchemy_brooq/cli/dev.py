@@ -38,12 +38,15 @@ from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.util.platforms import IS_POSIX
 
 DEV_URL_VARIABLE: Final = "BROOQ_DEV_URL"
-"""Tells a worker which database it must use. The application may overwrite ``DATABASE_URL``."""
+"""The variable through which ``dev`` tells its worker the URL of the embedded database.
+
+The worker checks its queue against this, and not against ``DATABASE_URL``, which the application may overwrite.
+"""
 
 _STATE_DIRECTORY: Final = Path(".brooq")
 _HOST: Final = "127.0.0.1"
 _PORTS: Final = range(20_000, 32_000)
-"""Below the ephemeral range, so that no outgoing connection takes the port between two runs."""
+"""The ports for the embedded server: below the ephemeral range, so no outgoing connection takes one between runs."""
 _CONFLICTING_VARIABLES: Final = (URL_FILE_VARIABLE, "PGHOSTADDR", "PGSERVICE", "PGSSLMODE", "PGOPTIONS")
 _DEMO_TARGET: Final = "sqlalchemy_brooq.demo.shop:create_live_queue"
 _DEMO_DATABASE: Final = "demo"
@@ -124,7 +127,7 @@ def _is_same_database(url: URL, expected: URL) -> bool:
 
 @contextmanager
 def _lock_state_directory() -> Iterator[None]:
-    """Create the state directory, and keep other instances out. The system releases the lock after a crash."""
+    """Create ``.brooq/`` and lock it against a second ``dev`` command. The system releases the lock after a crash."""
     import fcntl
 
     with ExitStack() as stack:
@@ -167,7 +170,10 @@ def _run_postgres() -> Iterator[URL]:
 
 
 def _require_password(url: URL, data: Path) -> None:
-    """Raise `UsageError` if every local user could connect as the superuser, and so run commands as this user."""
+    """Raise `UsageError` if the embedded server would accept TCP connections without a password.
+
+    Any local user could then connect as the superuser, and run shell commands as the user who started ``dev``.
+    """
     if not url.password:
         raise UsageError(
             f"{_STATE_DIRECTORY}/url has no password: restore it, or delete {_STATE_DIRECTORY} to start over"
@@ -178,7 +184,7 @@ def _require_password(url: URL, data: Path) -> None:
 
 
 def _create_demo_database(url: URL) -> URL:
-    """Keep the shop's tables and jobs out of the database that the user's application will get."""
+    """Create a separate database for the example shop, so that its tables stay out of the user's; return its URL."""
     with create_engine(url, poolclass=NullPool, isolation_level="AUTOCOMMIT").connect() as connection:
         if _DEMO_DATABASE not in connection.exec_driver_sql("SELECT datname FROM pg_database").scalars():
             connection.exec_driver_sql(f"CREATE DATABASE {_DEMO_DATABASE}")

@@ -89,7 +89,10 @@ def requires_extra(name: str) -> Iterator[None]:
 
 
 def adapt_commands(advice: str) -> str:
-    """Return *advice* with the commands of a Flask project, if it is for a user of ``flask brooq``."""
+    """Under ``flask brooq``, replace the commands that *advice* suggests with their Flask equivalents.
+
+    For example, ``alembic upgrade head`` becomes ``flask db upgrade``.
+    """
     context = click.get_current_context(silent=True)
     if context is None or context.find_root().info_name != "flask brooq":
         return advice

@@ -86,7 +86,7 @@ def _parse_full_or_short_id(text: str) -> str:
 
 
 def _resolve_id(transactions: Transactions, text: str) -> UUID:
-    """Return the job ID for which *text* stands, or raise `CommandError` unless there is exactly one."""
+    """Return the UUID for *text*, a full or short job ID. Raise `CommandError` if a short ID has no unique match."""
     if len(text) > SHORT_ID_LENGTH:
         return UUID(text)
     jobs = find_by_id(transactions, text, limit=_MAX_AMBIGUOUS, timeout=timedelta(0))
@@ -481,7 +481,7 @@ def pause_command(topic: str, attribution: Attribution, url: str | None, schema:
 
 
 def warn_if_unknown(transactions: Transactions, topic: str) -> None:
-    """Print a warning if the *topic* that a command has changed may be misspelled."""
+    """Warn that *topic* may be misspelled if it has neither a live worker nor a waiting job."""
     with suppress(QueryTimeout):  # the change has succeeded even if the job table is locked
         if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT)):
             click.echo(f"Warning: no live worker or waiting job has this topic{suggest(topic, known)}", err=True)

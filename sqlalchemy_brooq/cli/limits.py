@@ -23,7 +23,10 @@ _COLUMNS: Final = ("LIMIT", "IN CODE", "OVERRIDE", "IN EFFECT")
 
 
 def _parse_limit(name: str) -> Callable[[str], dict[str, Any]]:
-    """Return a parser whose result names the limit, so that ``none`` differs from an omitted option."""
+    """Return a parser for the command-line value of the limit *name*, which produces ``{name: value}``.
+
+    The dict distinguishes ``--rate none``, which gives ``{name: None}``, from an omitted option, which gives ``None``.
+    """
     option = OPTIONS[name]
     return lambda text: {name: option.validate(option.parse(text))}
 

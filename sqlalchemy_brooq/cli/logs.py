@@ -153,7 +153,7 @@ class JsonFormatter(TextFormatter):
 
 
 def _preset_traceback(record: logging.LogRecord) -> str | None:
-    """Return the traceback of one of the library's own records, which is already redacted."""
+    """Return the redacted traceback that the library has put on its own log *record*; ``None`` for other records."""
     return record.exc_text if str(record.name).startswith("sqlalchemy_brooq.") else None
 
 

@@ -46,7 +46,10 @@ from sqlalchemy_brooq.util.durations import parse_duration
 from sqlalchemy_brooq.util.platforms import IS_POSIX
 
 IS_PROGRAM: Final = "brooq.is_program"
-"""The key in click's ``meta`` that says whether the process ends with the command, unlike after a call from Python."""
+"""The key of a flag in click's ``Context.meta``: whether the command was run from the process's own command line.
+
+If so, the process ends with the command. The flag is false if Python code, such as a test, has called the command.
+"""
 URL_VARIABLE: Final = "DATABASE_URL"
 URL_FILE_VARIABLE: Final = "DATABASE_URL_FILE"
 SETTING_FLAGS: Final = {
@@ -62,7 +65,10 @@ SETTING_FLAGS: Final = {
 _PYTHON_ONLY_PARAMETERS: Final = frozenset({"autocommit", "context", "cursor_factory", "row_factory"})
 """Arguments of ``psycopg.connect()`` that would misinterpret a string: ``autocommit=false`` is truthy."""
 _CONNECTION_ERRORS: Final = frozenset({"OperationalError", "InterfaceError"})
-"""The PEP 249 class names, which SQLAlchemy and the drivers share. Comparing names avoids importing a driver."""
+"""The names of the PEP 249 exceptions for a failed connection, which SQLAlchemy and the drivers share.
+
+Comparing names avoids importing a driver.
+"""
 
 _Command = Callable[..., Any]
 _Decorator = Callable[[_Command], _Command]
@@ -338,7 +344,7 @@ def load_dotenv(directory: Path) -> dict[str, Path]:
 
 
 def _check_dotenv_owner(path: Path, app_dir: Path) -> bool:
-    """Return whether the file can be trusted, and otherwise print a note."""
+    """Return whether the ``.env`` file *path* can be trusted, judging by its owner. Print a note if it cannot."""
     if not IS_POSIX or {path.lstat().st_uid, path.stat().st_uid} <= {0, os.geteuid()}:
         return True
     # The application's own directory is trusted like its code, unless it is a shared one such as /tmp.
@@ -443,7 +449,10 @@ def ensure_bound(queue: Queue) -> None:
 
 
 def _follow_rotation(engine: Engine) -> None:
-    """If the environment's URL is in a file, read the user name and password again for each new connection."""
+    """Let *engine* pick up rotated credentials: if its URL comes from a file, reread the file for each new connection.
+
+    Only the user name and the password are taken from the new URL.
+    """
     origin = secret_origin(URL_VARIABLE)
     if origin is None or origin.kind == "environment":
         return

@@ -69,7 +69,7 @@ def _parse_size(text: str) -> int:
 
 
 class _RunCommand(click.Command):
-    """Lists its options by purpose. Those that are in no section come last."""
+    """The ``run`` command, whose help groups the options into `SECTIONS`. The remaining options come last."""
 
     SECTIONS: Final = {
         "Throughput": ("--workers", "--processes", "--prefetch", "--wakeup"),
@@ -192,8 +192,8 @@ def _load_application(
         if dev_url:
             prepare_dev_queue(queue, dev_url)
 
-    # Name the connections like the worker in ``locked_by``. Polling suggests a pooler, which would have to rename its
-    # server connections between transactions.
+    # Set application_name to host:pid, which is how the worker's name in ``locked_by`` begins. Not with polling, which
+    # suggests a pooler: that would have to change the setting on its server connections between transactions.
     if all(queue.config.wakeup == "listen" for queue in queues):
         os.environ.setdefault("PGAPPNAME", f"{socket.gethostname()}:{os.getpid()}")
     return QueueGroup({queue_state(queue): name for queue, name in queues.items()})

@@ -197,7 +197,7 @@ def dashboard_banner(server: Any) -> str:
 def _serve(server: Any, sockets: dict[int, Any]) -> None:
     def stop(*_: object) -> None:
         for signum in STOP_SIGNALS:
-            signal.signal(signum, signal.SIG_IGN)  # a wrapper may forward the signal, which must not end the requests
+            signal.signal(signum, signal.SIG_IGN)  # a wrapper may repeat the signal; let the requests finish
         sockets.clear()  # ends the loop under gevent, where a request can receive the SystemExit and swallow it
         sys.exit(0)  # waitress then finishes the running requests
 

@@ -3,7 +3,8 @@
 Errors are classified by SQLSTATE, because messages vary with the server's language and version.
 
 An application's ``handle_error`` listener may replace SQLAlchemy's exceptions with the driver's or with its own. The
-functions here look through that, and `standard_errors` undoes it where one of the library's own transactions ends.
+functions here still find the driver's error behind such an exception. Around the library's own transactions,
+`standard_errors` converts it back to a ``DBAPIError``.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ _PERMANENT_REFUSAL: Final = re.compile(
     r"|(configuration|startup) parameter|value for parameter|command-line argument",
     re.IGNORECASE,
 )
-"""Matches the refusals that waiting cannot fix. Each pooler has its own words for the others, so they have no list."""
+"""Matches the reasons for a refused connection that waiting cannot fix, such as a wrong password.
+
+Every other reason counts as temporary. Those cannot be listed, because each pooler words them differently.
+"""
 _CLIENT_COMPLAINT: Final = re.compile(
     "fe_sendauth|authentication method|channel binding|(SSL was|encryption) required|sslmode|certificate"
     "|private key|unknown ca|invalid (?!socket|response)|bad value|definition of service|service file|could not match"
@@ -72,10 +76,11 @@ _CITUS_CONTEXT: Final = "while executing command on "
 """Citus appends this line, untranslated, to the context of every error from a node."""
 
 _QUOTED_VALUES: Final = re.compile(r"\n(?:DETAIL:  |CONTEXT:  |LINE \d+: |\[SQL: |\[parameters: ).*", re.DOTALL)
+"""Matches the tail of a database error's text that can quote application data, from ``DETAIL:`` or ``[SQL:`` on."""
 _QUOTATION: Final = re.compile(r'["«»].*["«»]', re.DOTALL)
 """Matches the value in the message of a data exception. PostgreSQL does not escape the quotation marks inside it."""
 _INVALID_INPUT: Final = re.compile(r'(invalid input (?:syntax|value) for [^"\n]{0,200}+)".*', re.DOTALL)
-"""Matches the most common data exceptions where there is only text, and no SQLSTATE.
+"""Matches "invalid input syntax for ..." and the value that it quotes, for error text without a SQLSTATE.
 
 The name of the type is bounded, because otherwise a message that repeats the prefix would take quadratic time.
 """
@@ -86,7 +91,7 @@ ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).
 
 @contextmanager
 def standard_errors(dialect: Dialect) -> Iterator[None]:
-    """Raise the database errors of the block as ``DBAPIError``, whatever a ``handle_error`` listener made of them."""
+    """Re-raise the block's database errors as ``DBAPIError``, even if a ``handle_error`` listener has replaced them."""
     try:
         yield
     except (DBAPIError, BrooqError):
@@ -117,7 +122,7 @@ def is_transient(error: DBAPIError) -> bool:
 
 
 def may_connect_later(error: BaseException) -> bool:
-    """Return whether a failure to connect is an outage: any that is not known to be permanent.
+    """Return whether a failed connection attempt is worth retrying: true unless the error is known to be permanent.
 
     For a refused connection, libpq has no SQLSTATE, only a message.
     """
@@ -134,7 +139,7 @@ def may_connect_later(error: BaseException) -> bool:
 
 
 def _is_permanent_refusal(reason: str) -> bool:
-    # After these words, PgBouncer quotes an earlier error of its own login to the server.
+    # After "cached error", PgBouncer quotes an earlier failure of its own login to the server. Ignore that part.
     return bool(_PERMANENT_REFUSAL.search(reason.partition("cached error")[0]))
 
 
@@ -148,7 +153,7 @@ def is_from_function(error: BaseException) -> bool:
 
 def is_row_rejected(error: BaseException) -> bool:
     """Return whether a statement failed because an encoding, data type, constraint or trigger rejected a row."""
-    if isinstance(error, UnicodeEncodeError):  # the driver has found out before the server
+    if isinstance(error, UnicodeEncodeError):  # the driver could not encode a value for the server
         return True
     return (sqlstate(error) or "").startswith(_REJECTION_CLASSES) or is_from_function(error)
 
@@ -208,7 +213,10 @@ def sanitize_text(text: str) -> str:
 
 
 def redact(text: str) -> str:
-    """Cut *text* off where a database error inside it, as in ``f"failed: {error}"``, begins to quote values."""
+    """Remove the row values that a database error quotes from *text*, such as the result of ``f"failed: {error}"``.
+
+    The text is cut off where the details, the SQL statement or the invalid value begin.
+    """
     # SQLAlchemy's PendingRollbackError repeats the whole text of the database error before it.
     text = _QUOTED_VALUES.sub("", text.partition(" Original exception was: ")[0])
     return _INVALID_INPUT.sub(r'\1"..."', text)
@@ -227,7 +235,10 @@ def _message(error: BaseException) -> str:
 
 
 def _mask_value(error: BaseException, message: str) -> str:
-    """Mask what a data exception quotes. Other errors quote names, such as that of a constraint."""
+    """Replace the quoted value in the *message* of a data exception (SQLSTATE class 22) with "...".
+
+    Other messages stay as they are, because they quote only names, such as that of a constraint.
+    """
     return _QUOTATION.sub('"..."', message) if str(sqlstate(error)).startswith(DATA_EXCEPTION) else message
 
 

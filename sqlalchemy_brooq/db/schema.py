@@ -1,6 +1,6 @@
 """The schema check: whether the tables exist, belong to this library and are at the required revision.
 
-The comment of ``job`` holds the revision (the "version mark"). This module only reads, so that workers never have to
+The comment of ``job`` names the revision (the "version mark"). This module only reads, so that workers never have to
 import the ``migrations`` package.
 """
 
@@ -79,7 +79,7 @@ class SchemaState:
     compatible: bool = False
     """Whether the revision is newer, but its mark says that this version can use the table."""
     missing: tuple[str, ...] = ()
-    """The names of this version's other tables that do not exist."""
+    """The names of the library's tables, other than ``job``, that do not exist."""
 
     @property
     def found(self) -> str:
@@ -103,7 +103,10 @@ class SchemaState:
 
     @property
     def mismatch(self) -> str | None:
-        """Like `problem`, but for migrations, which cannot change a newer table even if it is compatible."""
+        """One line of the form "problem: fix" unless the table is at exactly this version's revision, or else ``None``.
+
+        Migrations use this instead of `problem`, because they cannot change a newer table even if it is compatible.
+        """
         migrate, upgrade = _migrate_command(self.schema), _upgrade_advice(self.schema)
         match self.status:
             case SchemaStatus.MISSING:
@@ -206,7 +209,7 @@ def table_differences(connection: Connection, schema: str | None = None) -> list
 def expected_definitions(table: Table = JOB) -> Mapping[Part, str]:
     """Return all parts of *table* as the model declares them."""
     primary_key = {f"{table.name}_pkey": f"PRIMARY KEY ({', '.join(table.primary_key.columns.keys())})"}
-    # The application may have declared further ones on the model. The names of ours start with the table's.
+    # The application may have added indexes and constraints to the model. The library's start with the table's name.
     declared: list[Index | Constraint] = [*table.indexes, *table.constraints]
     own = {str(part.name): part for part in declared if str(part.name).startswith(table.name)}
     checks = {name: f"CHECK ({part.sqltext})" for name, part in own.items() if isinstance(part, CheckConstraint)}

@@ -66,7 +66,10 @@ class SupervisedWorker:
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Tell the supervisor if the block fails in a way that editing the application can fix."""
+        """Wrap the import of the application, and send ``broken`` if it raises or its settings are invalid.
+
+        With ``--reload``, the supervisor then waits for the code to change instead of exiting.
+        """
         try:
             yield
         except (ApplicationError, ConfigError):
@@ -116,7 +119,8 @@ class SupervisedWorker:
         finally:
             self._stopped.set()
             pusher.join()
-            # There is no reason to wait for the deadline, and a dead supervisor cannot kill the handlers' subprocesses.
+            # Kill this process and the handlers' subprocesses now if a kill was requested, instead of waiting for its
+            # deadline. Do the same if the supervisor has died, because nothing else would kill the subprocesses.
             if self._must_die or os.getppid() != self._supervisor_pid:
                 with suppress(OSError):
                     sys.stdout.flush()
@@ -128,7 +132,10 @@ class SupervisedWorker:
         self._channel.send("kill", at=deadline)
 
     def _send_alive(self, lease: float) -> None:
-        """Show that threads still get the GIL. This must depend on neither the database nor the application."""
+        """Send ``alive`` several times per lease, so that the supervisor notices if a handler never releases the GIL.
+
+        This must depend on neither the database nor the application, because the supervisor kills a silent process.
+        """
         while True:
             time.sleep(min(1.0, lease / _ALIVE_MESSAGES_PER_LEASE))
             self._channel.send("alive")
@@ -184,6 +191,6 @@ class SupervisedWorker:
 
 
 def _set_parent_death_signal() -> None:
-    """Have Linux send SIGTERM when the parent exits. Unlike the listener thread, this does not need the GIL."""
+    """Have Linux send SIGTERM when the supervisor exits. Unlike the `_listen` thread, this works without the GIL."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)

@@ -73,7 +73,7 @@ class Supervisor:
         self._command = command
         self._replicas = [Replica(index) for index in range(processes)]
         self._processes: dict[int, WorkerProcess] = {}
-        self._exited_workers: dict[str, float] = {}  # by name, the time at which their leases end anyway
+        self._exited_workers: dict[str, float] = {}  # name of a dead worker -> when its leases expire anyway
         self._metrics = MetricsAggregator()
         self._server: HealthServer | None = None
 
@@ -82,7 +82,7 @@ class Supervisor:
         self._replacement: WorkerProcess | None = None
 
         self._started = False  # at least one worker has been ready
-        self._slots: dict[int, int] = {}  # of each replica that has been ready
+        self._slots: dict[int, int] = {}  # the number of slots by index, for each replica that has been ready
         self._stopping = False
         self._signaled_at: float | None = None
         self._exit_code = 0
@@ -103,7 +103,7 @@ class Supervisor:
                 if self._watcher and not self._stopping and (changed := self._watcher.poll()):
                     self._reload(changed[0])
         finally:
-            for signum in STOP_SIGNALS:  # Python restores the default handlers before it exits, except for this one
+            for signum in STOP_SIGNALS:  # at exit, Python resets handlers to the default, but keeps SIG_IGN
                 signal.signal(signum, signal.SIG_IGN)
             signal.set_wakeup_fd(-1)
             if self._server is not None:
@@ -181,7 +181,10 @@ class Supervisor:
                 process.stop()
 
     def _reload(self, path: str) -> None:
-        """Restart all workers. Unlike in a rolling restart, the old code takes no more jobs, even if the new fails."""
+        """Stop all workers after *path* has changed, so that the main loop starts them again with the new code.
+
+        Unlike in a rolling restart, the old processes stop at once, even if the new code fails to load.
+        """
         log.info("%s has changed; reloading", path)
         self._slots.clear()
         for replica in self._replicas:
@@ -285,7 +288,7 @@ class Supervisor:
             self._replicas[process.index].recycling_until = 0.0
         if process is self._replacement and not process.stopping:
             self._promote(process)
-        # Processes that are recycled quickly may never be ready at the same time.
+        # Print the banner once each replica has been ready. With quick recycling, they may never be ready together.
         is_new, count = process.index not in self._slots, len(self._replicas)
         self._slots[process.index] = message["slots"]
         if is_new and len(self._slots) == count:
@@ -320,12 +323,15 @@ class Supervisor:
         self._metrics.mark_exited(process.pid)
 
     def _expire_leases(self, process: WorkerProcess) -> None:
-        """Have the other processes, or the next one, requeue the jobs of *process*. The supervisor has no database."""
+        """Tell the other workers that *process* has died, so that they requeue its jobs before the leases expire.
+
+        The supervisor has no database connection. Workers that start later get the names in their ``start`` message.
+        """
         now = time.monotonic()
         self._exited_workers = {name: end for name, end in self._exited_workers.items() if end > now}
         self._exited_workers |= dict.fromkeys(process.worker_names, now + process.lease)
         for other in self._processes.values():
-            if other.lease:  # it has sent its settings; the others are told when they do
+            if other.lease:  # it has sent its settings; otherwise its "start" message will have the names
                 other.channel.send("exited", workers=list(self._exited_workers))
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
@@ -372,7 +378,7 @@ class Supervisor:
             log.error("%r could not start; waiting for the code to change", process)
             replica.start_at = math.inf
             return
-        # Once a process can claim jobs, a handler may end it with any code.
+        # The exit code only shows a startup error before the process can claim jobs. A handler may exit with any code.
         is_startup_error = code == _EXIT_USAGE or (code == _EXIT_FAILURE and not self._started) or self._burst
         fatal = process.exit_reason == "fatal" or (is_startup_error and not process.worker_names)
         if fatal and all(other.stopping for other in self._ready_processes()):

@@ -20,7 +20,7 @@ The channel is a socket pair that carries one JSON message per line::
     supervisor → worker
       start       {first, exited}          the health server is listening; whether no worker ran before, and the
                                            names as in "exited"
-      exited      {workers}                the names from processes that have died within the last lease
+      exited      {workers}                the worker names of processes that have died within the last lease
       request     {name}                   "health", "metrics" or "table_metrics"
       force_stop  {}                       equivalent to a second signal
 
@@ -113,7 +113,8 @@ class WorkerProcess:
     def kill(self) -> None:
         """Send SIGKILL to the process, and to the subprocesses of its handlers."""
         self.kill_at = self.max_silence = math.inf
-        # The ID of a group is not reused while it has a member, and its leader cannot leave it.
+        # The worker leads its own process group, whose ID is not reused while it has a member. So this is safe even
+        # after the worker was reaped.
         with suppress(OSError):
             os.killpg(self.pid, signal.SIGKILL)
 
@@ -133,7 +134,7 @@ class WorkerProcess:
 
     def close(self) -> None:
         """Close the channel of a process that was reaped, and complete all pending requests with ``None``."""
-        self._popen.poll()  # or it would wait for that process ID again later
+        self._popen.poll()  # otherwise Popen would later wait for this process ID, which may have been reused
         self.channel.socket.close()
         for name in self.pending_requests.copy():
             self.resolve(name, None)
@@ -146,7 +147,7 @@ class WorkerProcess:
 
 @dataclass
 class Replica:
-    """One of the N workers to keep running. It outlives the processes that run it."""
+    """One of the N worker positions that the supervisor keeps filled. It outlives the processes that fill it."""
 
     index: int
     process: WorkerProcess | None = None
@@ -159,7 +160,7 @@ class Replica:
     finished: bool = False
     """Whether its burst has ended."""
     recycling_until: float = 0.0
-    """Monotonic time until which it is healthy without a worker, because the last one exited on purpose."""
+    """Monotonic time until which the health check passes without a process, because the last one exited on purpose."""
 
 
 class Channel:

@@ -19,7 +19,7 @@ class SourceWatcher:
 
         logging.getLogger("watchfiles").setLevel(logging.WARNING)
         self._root = Path(directory).resolve()
-        # With a filter, watch() would block for as long as other files, such as those of a database, keep changing.
+        # `poll` filters the files. With a watch_filter, watch() would block for as long as ignored files keep changing.
         self._changes = watch(
             self._root,
             watch_filter=None,

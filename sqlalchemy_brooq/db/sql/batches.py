@@ -22,7 +22,7 @@ from sqlalchemy_brooq.db.sql.steps import renewed_attempts
 from sqlalchemy_brooq.models import JOB, STEP
 from sqlalchemy_brooq.states import Event
 
-_NAME: Final = literal_column("''", Text())  # no step can have it
+_NAME: Final = literal_column("''", Text())  # a step's name cannot be empty
 IS_CURSOR: Final = STEP.c.name == _NAME
 
 
@@ -39,9 +39,10 @@ def save_cursor() -> Executable:
 
 
 def requeue_for_next_batch() -> Executable:
-    """Put a job at the back of its topic with new attempts, unless it is locked. The row count tells if it was.
+    """Make a running job pending again after a batch, behind the ready jobs of its topic and with its attempts reset.
 
-    Parameters: ``worker``, ``job_id``, ``outcome_claimed_at``, and ``outcome_progress``, which is JSON text or NULL.
+    The row count is 0 if the lease is lost or another transaction has locked the job. Parameters: ``worker``,
+    ``job_id``, ``outcome_claimed_at``, and ``outcome_progress``, which is JSON text or NULL.
     """
     fence = owned(JOB_ID, WORKER, bindparam("outcome_claimed_at", type_=TIMESTAMP))
     ended_at = func.statement_timestamp()  # now() is when the batch began

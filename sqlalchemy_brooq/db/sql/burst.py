@@ -16,11 +16,14 @@ from sqlalchemy_brooq.states import Event
 
 @cache
 def jobs_left() -> Executable:
-    """Select one flag for each kind of job that a burst waits for. ``overdue`` jobs are those for the reaper.
+    """Select four flags that tell whether a burst still has work: (ready, running, resolvable, overdue).
 
-    It is one statement, because a job could change its kind between two. Parameters: the arrays ``topics``;
-    ``fifo_topics``, which is a subset; and ``rejected_hooks``, the IDs of jobs whose hook cannot be enqueued. Also
-    ``rejected_jobs``, the IDs of jobs that the database does not let the worker claim, requeue or cancel.
+    ``resolvable`` is work for the resolver, and ``overdue`` is work for the reaper: expired leases and expired jobs. It
+    is one statement, because a job could move from one group to another between two statements, and be missed by both.
+
+    Parameters: the arrays ``topics``; ``fifo_topics``, which is a subset; ``rejected_hooks``, the IDs of jobs whose
+    hook cannot be enqueued; and ``rejected_jobs``, the IDs of jobs that the database does not let the worker claim,
+    requeue or cancel.
     """
     topics, fifo = bindparam("topics", type_=TOPIC_ARRAY), bindparam("fifo_topics", type_=TOPIC_ARRAY)
     served = (JOB.c.topic == any_(topics)) & not_paused_or_held(JOB.c.topic)

@@ -19,9 +19,9 @@ from sqlalchemy_brooq.db.sql.common import JOB_ID, AnySelect, statement_timeout
 from sqlalchemy_brooq.models import JOB, library_tables
 
 INVALID_SUFFIX: Final = " (not valid)"
-"""What `definitions` appends to the definition of an invalid index."""
+"""The text that `definitions` appends to the definition of an invalid index."""
 PRIVILEGES: Final = ("SELECT", "INSERT", "UPDATE", "DELETE")
-"""What a worker needs on every table."""
+"""The privileges that a worker needs on each of the library's tables."""
 HAS_CITUS: Final = func.to_regclass("pg_catalog.pg_dist_partition").is_not(None)
 """Whether the database has the Citus extension."""
 
@@ -48,7 +48,7 @@ _PG_LOCKS: Final = _catalog(
 
 
 class Explain(Executable, ClauseElement):
-    """Plans *statement* without executing it."""
+    """An ``EXPLAIN`` of *statement*, which the server plans without executing it."""
 
     inherit_cache = False
 
@@ -67,18 +67,18 @@ def table_comments(schema: str | None) -> AnySelect:
 
 
 def visible_schema() -> AnySelect:
-    """Select the schema in which the ``search_path`` finds the table; no row if it does not."""
+    """Select the schema in which the ``search_path`` finds the ``job`` table; no row if it finds none."""
     return _select_table_info(None, _PG_NAMESPACE.c.nspname)
 
 
 def table_identity(schema: str | None) -> AnySelect:
-    """Select a row that identifies the table across servers, databases and schemas."""
+    """Select (server start time, database, table OID), which is equal for two connections to the same ``job`` table."""
     oid = _select_table_info(schema, _PG_CLASS.c.oid).scalar_subquery()
     return select(func.pg_postmaster_start_time(), func.current_database(), oid)
 
 
 def exceeds_size(job: Table, rows: int, size: int) -> AnySelect:
-    """Select whether the table *job* has more than *size* bytes or *rows* rows. On Citus, only the rows are known."""
+    """Select whether the table *job* has more than *size* bytes or *rows* rows. On Citus, only the row limit works."""
     is_larger = _select_table_info(job.schema, func.pg_relation_size(_PG_CLASS.c.oid) > size).scalar_subquery()
     return select(or_(is_larger, exists(select(literal(1)).select_from(job).offset(rows).limit(1))))
 
@@ -196,7 +196,10 @@ def foreign_keys(schema: str | None) -> TextClause:
 
 
 def is_in_distributed_schema(schema: str | None) -> TextClause:
-    """Select whether Citus keeps the table in one shard on a node; NULL if nothing is distributed. Requires Citus."""
+    """Select whether the ``job`` table is in a distributed schema of Citus, which stores it as one shard on one node.
+
+    The result is NULL if Citus distributes no table at all. The query fails without the Citus extension.
+    """
     sql = """
         SELECT bool_or(logicalrelid = target.oid AND partmethod = 'n' AND repmodel = 's')
         FROM target, pg_catalog.pg_dist_partition WHERE colocationid <> 0
@@ -263,7 +266,7 @@ def lagging_standbys(transactions: int) -> TextClause:
 
 
 def try_advisory_lock(key: int, *, local: bool = False) -> AnySelect:
-    """Take an advisory lock for the session or, if *local*, the transaction; returns whether it was free."""
+    """Try to take an advisory lock for the session or, if *local*, the transaction; returns whether it was taken."""
     lock = func.pg_try_advisory_xact_lock if local else func.pg_try_advisory_lock
     return select(lock(literal(key, BigInteger)))
 
@@ -292,7 +295,7 @@ def table_lock_holders() -> AnySelect:
 def is_blocking_lock_holder() -> Executable:
     """Select whether the transaction that has locked the job ``job_id`` is waiting for the current transaction.
 
-    False if several transactions share the lock.
+    If so, waiting for the job's lock would be a deadlock. The result is false if several transactions share the lock.
     """
     lock = _PG_LOCKS.c
     # A locked row has the ID of the locking transaction in xmax, and each transaction holds a lock on its own ID.

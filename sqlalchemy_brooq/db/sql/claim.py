@@ -76,7 +76,7 @@ from sqlalchemy_brooq.models import JOB
 from sqlalchemy_brooq.states import ENDED_BY_STEP, PAYLOAD_CLEARED, PRIORITIES, RESULT_DROPPED, Event, JobState
 
 DONE_OUTCOME: Final[dict[str, Any]] = {**CLAIM_KEY, "result": Text()}
-"""The columns of an outcome in a chunk that has only successes, with nothing but results to write."""
+"""The columns of an outcome in a chunk of plain successes, which write only the state ``done`` and a result."""
 
 OUTCOME: Final[dict[str, Any]] = {
     **DONE_OUTCOME,
@@ -91,7 +91,11 @@ OUTCOME: Final[dict[str, Any]] = {
     "ended_by_step": Boolean(),
     "receiving": Text(),
 }
-"""The columns of any outcome. A NULL ``state`` means ``done``. A ``traceback`` adds an entry to ``errors``."""
+"""The columns of any outcome.
+
+A NULL ``state`` means ``done``. ``refund`` is 1 if the attempt is not to be counted, and is subtracted from
+``attempts``. A ``traceback`` adds an entry to ``errors``.
+"""
 
 HOLD_OUTCOME: Final[dict[str, Any]] = {**OUTCOME, "hold": Text()}
 """The columns of an outcome in a chunk with holds. ``hold`` is ``key``, ``topic`` or NULL."""
@@ -104,7 +108,11 @@ BRANCH: Final[dict[str, Any]] = {
     "after_at": PackedArray(TIMESTAMP, lambda timestamp: str(timestamp) if timestamp.year > 1 else "-infinity"),
     "after_id": UUID_ARRAY,
 }
-"""A branch takes up to ``limit`` jobs of one topic and priority, starting ``skip`` jobs after its cursor."""
+"""The array parameters that say which jobs to claim. Each position in the arrays is one *branch*.
+
+A branch takes up to ``limit`` ready jobs of one topic and priority. It starts at the cursor (``after_at``,
+``after_id``), which is compared with (``available_at``, ``id``), and leaves out the first ``skip`` jobs.
+"""
 
 SAMPLE_SIZE: Final = 50
 """How many ready jobs of each priority a search reads, before it looks up the topics one by one instead."""
@@ -134,7 +142,7 @@ def settle(*, only_done: bool = False) -> Executable:
     """Write a chunk of outcomes; returns one row: (missing, awaited).
 
     ``missing`` has the 1-based positions of the outcomes that were not written. ``awaited`` is true if a blocked job
-    watches one of the others, or if its hook is due.
+    waits for one of the settled jobs, or if one of them needs its failure hook, so the resolver has work.
 
     Parameters: ``worker``, and an array ``outcome_<column>`` per column of `OUTCOME`. Outcomes are sorted by ID, with
     plain successes last, so that these only need entries in the ``id`` and ``claimed_at`` arrays.
@@ -147,13 +155,18 @@ def settle(*, only_done: bool = False) -> Executable:
 
 
 def settle_and_hold() -> Executable:
-    """Like `settle` for the columns of `HOLD_OUTCOME`. A hold ends when its job is due, and needs a written outcome."""
+    """Like `settle` for the columns of `HOLD_OUTCOME`, and also insert the holds that ``Snooze(hold=...)`` asks for.
+
+    A hold is only inserted if its outcome was written. It ends when the snoozed job is due again.
+    """
     summary, settled = _settle_cte(HOLD_OUTCOME)
     return summary.add_cte(*insert_holds(settled))
 
 
 def mark_done(*, if_marked: bool = False) -> Executable:
-    """Write one plain success, unless the job is locked or ``awaited``. The row count tells whether it was written.
+    """Set one running job to ``done``, without a result. The row count tells whether it was written.
+
+    Nothing is written if the lease is lost, the job is locked, or a blocked job waits for it (``awaited``).
 
     Unlike `settle` it has no arrays, so the server reuses its plan on the application's connections too.
     Parameters: ``worker``, ``job_id`` and ``outcome_claimed_at``.
@@ -182,13 +195,16 @@ def claim(picked: AnySelect | None = None) -> Executable:
 
 
 def claim_unless_overridden() -> Executable:
-    """Like `claim`, but claim nothing if one of the topics has an override."""
+    """Like `claim`, but claim nothing if one of the topics has limits that were set at run time (an override)."""
     overrides = overrides_array(bindparam("branch_topic", type_=TOPIC_ARRAY))
     return claim(candidates().where(overrides.is_(None)))
 
 
 def claim_one(*, ready: bool) -> Executable:
-    """Like `claim`, for the waiting job ``job_id``. If *ready*, a scheduled, paused or held job is not claimed."""
+    """Like `claim`, for the one waiting job ``job_id``. A blocked or expired job is never claimed.
+
+    If *ready*, the job must also be due, and its topic must not be paused or held.
+    """
     is_due = and_(JOB.c.available_at <= func.now(), not_paused_or_held(JOB.c.topic))
     can_start = is_due if ready else JOB.c.waits_for.is_(None)
     conditions = (JOB.c.id == JOB_ID, leaving(Event.CLAIMED), not_expired(), can_start)
@@ -261,9 +277,11 @@ def search(*conditions: ColumnElement[bool]) -> AnySelect:
     all topics that are ``paused`` or held, the ``overrides`` (see `overrides_array`), the time ``as_of``, and the
     ``seconds`` that it took. The last column, ``hold_ends_in``, has the seconds until the next hold ends, or NULL.
 
-    A priority usually has few ready jobs, and these name the topics to look up. Only if it has more than `SAMPLE_SIZE`
-    is each topic looked up. Parameters: the array ``topics``; ``since``, the earliest ``available_at`` or NULL; and
-    optionally the array ``skip``, with the IDs of jobs to ignore.
+    To save index lookups, it first reads up to `SAMPLE_SIZE` ready jobs of each priority. If there are fewer, only the
+    topics of these jobs are looked up; otherwise, all ``topics`` are.
+
+    Parameters: the array ``topics``; ``since``, the earliest ``available_at`` or NULL; and optionally the array
+    ``skip``, with the IDs of jobs to ignore.
     """
     level = priority_levels()
     since = func.coalesce(bindparam("since", type_=TIMESTAMP), MIN_TIMESTAMP)
@@ -293,7 +311,7 @@ def search(*conditions: ColumnElement[bool]) -> AnySelect:
             JOB.c.topic == topic.c.topic,
             not_skipped(),
             *conditions,
-            _is_at_or_after(sample.c.available_at, sample.c.id),  # the dead entries before it were read already
+            _is_at_or_after(sample.c.available_at, sample.c.id),  # do not reread earlier dead index entries
         )
         .order_by(JOB.c.available_at, JOB.c.id)
         .limit(_ONE)
@@ -310,7 +328,8 @@ def search(*conditions: ColumnElement[bool]) -> AnySelect:
     overrides = overrides_array(served).label("overrides")
     times = NOW.label("as_of"), elapsed_seconds().label("seconds"), next_topic_free(served).label("hold_ends_in")
     result = select(*arrays, paused_or_held().label("paused"), overrides, *times).select_from(rows)
-    # This locks nothing, but fails on a read-only server. After a failover, that one may never get another job.
+    # This locks nothing, but makes the search fail on a read-only server. A worker that stayed connected to one after
+    # a failover might otherwise find no jobs forever, without an error.
     no_jobs = select(JOB.c.id).where(false()).with_for_update(key_share=True)
     return result.where(no_jobs.scalar_subquery().is_(None))
 
@@ -320,7 +339,7 @@ def _is_at_or_after(available_at: ColumnElement[Any], job_id: ColumnElement[Any]
 
 
 def _settle_cte(columns: dict[str, Any]) -> tuple[AnySelect, CTE]:
-    """Return the result of `settle`, and the CTE that writes the outcomes."""
+    """Return the SELECT of (missing, awaited) that `settle` describes, and the CTE that writes the outcomes."""
     only_done = columns is DONE_OUTCOME
     outcome = select(unnest_params("outcome", columns, numbered=True)).cte("outcome")
     locked = lock_owned(outcome)
@@ -342,7 +361,10 @@ def _done_values(outcome: Any) -> dict[str, Any]:
 
 
 def _settle_values(outcome: Any) -> dict[str, Any]:
-    """Return the values to write. A job that will run again loses its lease; a finished job keeps it as a record."""
+    """Return the column values of the UPDATE that writes any `OUTCOME`.
+
+    A job that will run again loses ``locked_by`` and ``locked_until``; a finished job keeps them as a record.
+    """
     state = func.coalesce(outcome["state"], state_literal(JobState.DONE))
     fails = outcome["state"] == state_literal(JobState.FAILED)
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))

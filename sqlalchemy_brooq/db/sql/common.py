@@ -111,7 +111,7 @@ CLAIM_KEY: Final[dict[str, TypeEngine[Any]]] = {"id": UUID_ARRAY, "claimed_at": 
 
 MIN_TIMESTAMP: Final = literal_column("'-infinity'::timestamptz", TIMESTAMP)
 NOW: Final = func.now(type_=UtcTimestamp())
-"""The start of the transaction, to be selected."""
+"""``now()``, the start of the transaction, as a result column that Python reads in UTC."""
 UTC_ZONE: Final = literal_column("'UTC'", Text())
 SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
@@ -122,7 +122,7 @@ _REASON: Final = cast(bindparam("reason", None, type_=Text()), Text)
 
 
 def owned(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
-    """Return the fence, which matches a job only while the given claim still holds it.
+    """Return the fence, which matches a job only while the given claim still owns the job.
 
     It includes ``claimed_at`` because a worker may lose its lease and claim the same job again; the outcome of the
     first claim must not affect the second. Each argument is a value, a bound parameter or a column.
@@ -131,7 +131,10 @@ def owned(job_id: Any, worker: Any, claimed_at: Any) -> ColumnElement[bool]:
 
 
 def lock_owned(claims: FromClause, *conditions: ColumnElement[bool]) -> CTE:
-    """Return the rows of *claims* whose jobs ``worker`` holds, and lock those jobs. Locked jobs are skipped."""
+    """Return a CTE with the rows of *claims* (id, claimed_at) whose jobs ``worker`` still owns, and lock those jobs.
+
+    Jobs that another transaction has locked, or that do not meet *conditions*, are left out.
+    """
     row = (
         select(JOB.c.id)
         .where(owned(claims.c.id, WORKER, claims.c.claimed_at), *conditions)
@@ -157,7 +160,7 @@ def cancel_where(*conditions: ColumnElement[bool]) -> Update:
 
 
 def cancel_attributed(*conditions: ColumnElement[bool]) -> Update:
-    """Like `cancel_where`, and store the parameters of `attribution` in ``meta``."""
+    """Like `cancel_where`, and record in ``meta`` who canceled the job and why: the parameters ``by``, ``reason``."""
     entry = func.jsonb_strip_nulls(json_object(**{CANCEL_ATTRIBUTION: attribution()}))
     meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
     return cancel_where(*conditions).values(
@@ -177,9 +180,10 @@ def skip_locked(*conditions: ColumnElement[bool], name: str = "locked") -> Colum
 
 
 def per_row(value: ColumnElement[Any]) -> ColumnElement[Any]:
-    """Wrap an expression of an UPDATE in a subquery, which Citus leaves to the node that has the row.
+    """Wrap a new column value of an UPDATE in a scalar subquery, for the sake of Citus. The value stays the same.
 
-    It otherwise rejects STABLE functions (timestamp arithmetic, JSON builders) of a column, and in CASE or COALESCE.
+    Citus rejects an UPDATE that applies a STABLE function (timestamp arithmetic, JSON builders) to a column, or has one
+    in CASE or COALESCE. It accepts a subquery, which it leaves to the node that stores the row.
     """
     return select(value).correlate_except(None).scalar_subquery()
 
@@ -203,7 +207,7 @@ def json_object(**fields: ColumnElement[Any]) -> ColumnElement[Any]:
 
 
 def is_json(value: ColumnElement[Any], kind: str) -> ColumnElement[bool]:
-    """Match if *value* is a JSON ``array`` or ``object``. Plain SQL can write any JSON to a column."""
+    """Match if *value* has the JSON type *kind*, ``array`` or ``object``. Plain SQL can write any JSON to a column."""
     return func.jsonb_typeof(value) == literal_column(f"'{kind}'")
 
 
@@ -219,12 +223,12 @@ def not_paused(topic: ColumnElement[str]) -> ColumnElement[bool]:
 
 
 def not_paused_or_held(topic: ColumnElement[str]) -> ColumnElement[bool]:
-    """Like `not_paused`, but also exclude a topic that is held as a whole. Every claim must check this."""
+    """Match if *topic* is neither paused nor under a hold on the whole topic. Every claim must check this."""
     return topic != all_(paused_or_held())
 
 
 def paused_or_held() -> ColumnElement[Any]:
-    """Return an array of the topics that are paused, or held as a whole."""
+    """Return an array of the topics that are paused or under a hold on the whole topic. Holds on keys do not count."""
     stopped = select(PAUSE.c.topic).union_all(select(HOLD.c.topic).where(HOLD.c.held_until > func.now()))
     return func.array(stopped.scalar_subquery())
 
@@ -245,7 +249,10 @@ def not_expired() -> ColumnElement[bool]:
 
 
 def not_skipped() -> ColumnElement[bool]:
-    """Match jobs that are not in the optional array ``skip``. In a subquery, it is parsed once instead of per row."""
+    """Match the jobs whose ID is not in the optional array parameter ``skip``.
+
+    The parameter is wrapped in a subquery, so that the server parses the array once instead of for each row.
+    """
     ids = select(bindparam("skip", (), type_=UUID_ARRAY)).scalar_subquery()
     return JOB.c.id != all_(cast(ids, ARRAY(Uuid)))
 
@@ -256,23 +263,32 @@ def is_ready(priority: ColumnElement[int]) -> ColumnElement[bool]:
 
 
 def priority_levels() -> TableValuedAlias:
-    """Return a table with each ``priority``, highest first. One scan per priority avoids reading scheduled jobs."""
+    """Return a table with one row for each ``priority``, highest first.
+
+    The indexes of waiting jobs are sorted by priority and then ``available_at``. A scan for one priority can stop at
+    the first job that is not due, whereas a scan across priorities would have to read all scheduled jobs.
+    """
     priorities = array([literal_column(str(priority), Integer()) for priority in reversed(PRIORITIES)])
     return func.unnest(priorities).table_valued("priority", name="level").render_derived()
 
 
 def first_rows(rows: AnySelect, count: int) -> AnySelect:
-    """Select the first *count* of *rows*, by reading only these from the index that has their order.
+    """Select the first *count* of the ordered *rows*, in a way that makes the planner read them from an index.
 
-    If the planner expects no more rows than a LIMIT allows, it may read all of them and sort. It cannot see the inner
-    limit, and then prefers a plan that starts quickly. The outer one keeps its estimate too low for JIT compilation.
+    With a plain LIMIT, a planner that expects few rows may read all matches and sort them. So the inner limit is a
+    subquery, whose value the planner cannot see; it then prefers an index scan, which starts quickly. The outer limit
+    is a constant, which keeps the estimated cost too low for JIT compilation.
     """
     limit = literal_column(str(count), Integer())
     return select(rows.limit(select(limit).scalar_subquery()).correlate_except(JOB).subquery()).limit(limit)
 
 
 def distinct_topics(indexed: ColumnElement[bool], name: str = "topics") -> CTE:
-    """Return the topics in the partial index with the predicate *indexed*, and then a NULL, with one lookup each."""
+    """Return a CTE with the distinct topics of the jobs that match *indexed*, followed by a NULL.
+
+    This is a loose index scan: a recursive query with one lookup per topic, however many jobs it has. *indexed* must be
+    the predicate of a partial index that starts with ``topic``.
+    """
     first = select(JOB.c.topic).where(indexed).order_by(JOB.c.topic).limit(literal_column("1"))
     topics = select(first.scalar_subquery().label("topic")).cte(name, recursive=True)
     following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
@@ -285,12 +301,15 @@ def to_seconds(time: ColumnElement[Any]) -> ColumnElement[float]:
 
 
 def exact_interval(duration: timedelta | ColumnElement[Any]) -> ColumnElement[timedelta]:
-    """Return *duration* in seconds. PostgreSQL adds days in the session's time zone, where one may have 23 hours."""
+    """Return *duration* as an interval that has only seconds, so that a day is always 24 hours.
+
+    PostgreSQL adds the days of an interval in the session's time zone, where a day may have 23 or 25 hours.
+    """
     return SECOND.op("*", return_type=Interval)(to_seconds(cast(duration, Interval))).self_group()
 
 
 def elapsed_seconds() -> ColumnElement[float]:
-    """Return how long the statement has been executing. Unlike the client's timer, this excludes all waiting."""
+    """Return how long the server has been executing the statement, which excludes network and client delays."""
     return to_seconds(func.clock_timestamp() - func.statement_timestamp())
 
 
@@ -310,7 +329,7 @@ def needs_hook() -> ColumnElement[bool]:
 
 
 def has_unused_hook() -> ColumnElement[bool]:
-    """Match the jobs that get a hook if they are dead or canceled."""
+    """Match the jobs, in any state, that have an ``on_failure`` topic whose job (the hook) is not enqueued yet."""
     return and_(JOB.c.on_failure.is_not(None), JOB.c.hook_id.is_(None))
 
 
@@ -326,13 +345,13 @@ def in_states(states: Iterable[JobState], job: FromClause = JOB) -> ColumnElemen
 
 
 def leaving(event: Event) -> ColumnElement[bool]:
-    """Match jobs in a source state of the transition for *event*."""
+    """Match the jobs whose state allows *event*. For example, ``Event.CLAIMED`` matches pending and failed jobs."""
     sources, _ = TRANSITIONS[event]
     return in_states(sources)
 
 
 def entering(event: Event) -> ColumnClause[str]:
-    """Return the target state of the transition for *event*."""
+    """Return the state of a job after *event*, as a SQL literal. For ``Event.CLAIMED``, it is ``'processing'``."""
     _, target = TRANSITIONS[event]
     return state_literal(target)
 
@@ -355,13 +374,19 @@ def unnest_params(name: str, columns: Mapping[str, TypeEngine[Any]], *, numbered
 
 
 def job_column(name: str, job_id: ColumnElement[Any]) -> ColumnElement[Any]:
-    """Return a column of another job, or NULL if it is missing. Unlike a join, this is one key lookup per row."""
+    """Return the column *name* of the job *job_id* as a subquery, which is NULL if the job does not exist.
+
+    The planner must run it as one primary key lookup per row, whereas it could scan the whole table for a join.
+    """
     other = JOB.alias()
     return select(other.c[name]).where(other.c.id == job_id).scalar_subquery()
 
 
 def in_array(target: ColumnElement[Any], values: AnySelect) -> ColumnElement[bool]:
-    """Return ``target = ANY(ARRAY(values))``. For a join, the planner may scan a whole table that has no statistics."""
+    """Return ``target = ANY(ARRAY(values))``, which the planner runs as index lookups of *target*.
+
+    It would turn ``IN (values)`` into a join, and may then scan the whole table if that has no statistics.
+    """
     return target == func.any(func.array(values.scalar_subquery()))
 
 
@@ -373,6 +398,7 @@ def among(value: ColumnElement[Any], rows: AnySelect) -> ColumnElement[bool]:
 JOB_IDS: Final = select(unnest_params("job", {"id": UUID_ARRAY}).c.id)
 """Selects the elements of the array parameter ``job_id``."""
 IN_CHUNK: Final = in_array(JOB.c.id, JOB_IDS)
+"""Matches the jobs whose ID is in the array parameter ``job_id``."""
 
 
 def clamp_timestamp(timestamp: ColumnElement[datetime]) -> ColumnElement[datetime]:
@@ -393,14 +419,14 @@ def configure_transaction(
     """Apply the settings for a worker's transaction of several statements.
 
     Args:
-        lock_timeout: How long it waits for a lock.
-        idle_timeout: How long it keeps its own locks if the worker freezes.
+        lock_timeout: How long the transaction waits for a lock.
+        idle_timeout: How long the server lets the transaction sit idle, and so keep its locks if the worker freezes.
         max_milliseconds: An upper bound for its ``statement_timeout``.
     """
     # With outdated statistics, the planner would read a whole backlog, or compile a statement for 100 ms.
     settings = dict.fromkeys(("enable_seqscan", "enable_bitmapscan", "enable_sort", "jit"), "off")
     settings |= {"lock_timeout": lock_timeout, "idle_in_transaction_session_timeout": idle_timeout}
-    # Literals, because every limited claim sends them, and each parameter takes time.
+    # Literals are cheaper than bound parameters, and every claim for a topic with limits sends these settings.
     pairs: Any = ([literal_column(f"'{text}'") for text in pair] for pair in settings.items())
     statement = select(*(func.set_config(name, value, true()) for name, value in pairs))
     if max_milliseconds is None:
@@ -416,7 +442,7 @@ def statement_timeout() -> ColumnElement[int]:
 
 @cache
 def limit_statements(*, local: bool) -> Executable:
-    """Limit the statements of the session or, if *local*, of the transaction.
+    """Set the server's timeouts for the session or, if *local*, for the current transaction.
 
     Parameters, in milliseconds: ``statement_timeout``, ``idle_timeout`` for an open transaction, and
     ``check_interval`` for a client that has disconnected.
@@ -449,7 +475,8 @@ def set_statement_timeout() -> Executable:
 def tune_planner(*, force_indexes: bool) -> Executable:
     """Turn off JIT compilation for the transaction, and table scans too if *force_indexes*.
 
-    The planner does not know that waiting jobs are stored close together, and reads the whole table for a tenth of it.
+    The planner does not know that waiting jobs are stored close together. It would scan the whole table to count them
+    even if they are only a tenth of the rows.
     """
     settings = ("jit", "enable_seqscan") if force_indexes else ("jit",)
     return select(*(func.set_config(name, "off", True) for name in settings))

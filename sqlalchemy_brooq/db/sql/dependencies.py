@@ -1,4 +1,8 @@
-"""Statements for dependencies between jobs. `worker.services.resolver` explains ``waits_for`` and ``awaited``.
+"""Statements for dependencies between jobs. `worker.services.resolver` explains how they work together.
+
+An *edge* is a row of ``brooq_dependency``, from a child (``job_id``) to its parent. A blocked child *watches* one
+parent at a time: the child's ``waits_for`` is the parent's ID, and the parent has the flag ``awaited``. A *failed*
+parent is one that is dead or canceled. The replay of a job is also called its *copy*.
 
 One large workflow makes the planner's statistics useless: half a table may share a parent that did not exist a minute
 ago. So these statements look rows up in subqueries instead of joins, and test equality with a range and an ORDER BY
@@ -60,7 +64,7 @@ from sqlalchemy_brooq.states import HOOK_FOR, REPLAY_KEY_PREFIX, TERMINAL, UNFIN
 FAILURE_PREFIX: Final = "DependencyFailed: "
 """How ``last_error`` begins if a job was canceled because of a parent."""
 COPIES: Final = select(unnest_params("copy", {"job_id": UUID_ARRAY, "id": UUID_ARRAY})).cte("copies")
-"""The jobs in the array ``copy_job_id``, with the IDs of their replays from ``copy_id``."""
+"""A CTE of (job_id, id): each job to replay, and the ID for its copy. Parameters: ``copy_job_id`` and ``copy_id``."""
 
 _EDGE: Final = DEPENDENCY.c
 _BY_PARENT: Final = _EDGE.job_id != _EDGE.parent_id  # always true, but the index on parent_id requires it
@@ -89,7 +93,10 @@ _ENDED_PARENTS: Final = select(JOB.c.id).where(JOB.c.awaited, in_states(TERMINAL
 
 @cache
 def keep_parents() -> Executable:
-    """Select the IDs in the array ``job_id`` that exist. The lock stops retention, but neither claims nor outcomes."""
+    """Select the IDs in the array ``job_id`` that exist, and lock these parents while their children are enqueued.
+
+    The lock is FOR KEY SHARE, so retention cannot delete the parents, but workers can still claim and settle them.
+    """
     return select(JOB.c.id).where(IN_CHUNK).with_for_update(read=True, key_share=True)
 
 
@@ -100,14 +107,14 @@ def edge_parameters(edges: Iterable[Sequence[Any]]) -> dict[str, Any]:
 
 @cache
 def with_new_edges(insert_jobs: Insert) -> Executable:
-    """Apply `with_edges` to the `edge_parameters`."""
+    """Make *insert_jobs* also insert the edges of the new jobs, which are passed as `edge_parameters`."""
     return with_edges(insert_jobs, _GIVEN_EDGES)
 
 
 def with_edges(insert_jobs: Insert, edges: AnySelect) -> AnySelect:
     """Make *insert_jobs*, which returns IDs, also insert the *edges* of the new rows.
 
-    With two statements in autocommit mode, the resolver could release a job before it has parents.
+    With two statements in autocommit mode, the resolver could unblock a job before its edges exist.
     """
     jobs = insert_jobs.cte("inserted")
     rows = edges.where(among(edges.selected_columns[0], select(jobs.c.id)))
@@ -124,10 +131,12 @@ def parents() -> Executable:
 
 
 def is_needed() -> ColumnElement[bool]:
-    """Match the finished jobs that a workflow still needs.
+    """Match the finished jobs that retention must not delete yet, because a workflow still needs them.
 
-    These are the parents of an unfinished job, the ``done`` parents of a failed one, which its replay would need, the
-    canceled jobs that a replay of their parent would resume, and the failed jobs whose hook has yet to succeed.
+    - A parent of an unfinished job.
+    - A ``done`` parent of a dead or canceled job, because a replay of the child would need it.
+    - A job that was canceled because of a failed parent, while neither has a replay. Replaying the parent resumes it.
+    - A dead or canceled job whose failure hook has not succeeded yet.
     """
     needs_parent = case((JOB.c.state == _DONE, _CHILD_STATE != _DONE), else_=_is_one_of(_CHILD_STATE, UNFINISHED))
     parent = JOB.alias("parent")
@@ -143,7 +152,7 @@ def is_needed() -> ColumnElement[bool]:
 
 
 def has_children() -> ColumnElement[bool]:
-    """Match the jobs that are the parent of another one."""
+    """Match the jobs on which another job depends."""
     return _first(children_of(JOB.c.id)).is_not(None)
 
 
@@ -155,7 +164,10 @@ def child_ids() -> AnySelect:
 
 
 def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
-    """Describe a job's first required parent that is dead, canceled or deleted; NULL if there is none."""
+    """Return text such as ``parent <id> is dead`` for a job's first required parent that is dead, canceled or deleted.
+
+    It is NULL if the job has no such parent.
+    """
     state = func.coalesce(_PARENT_STATE, "deleted")
     failed = parents_of(job_id).where(_EDGE.required, ~_is_one_of(state, {*UNFINISHED, JobState.DONE}))
     return _first(failed.with_only_columns("parent " + cast(_EDGE.parent_id, Text) + " is " + state))
@@ -166,7 +178,10 @@ def failure(job_id: ColumnElement[Any] = JOB.c.id) -> ColumnElement[str]:
 
 @cache
 def probe(*hook_conditions: ColumnElement[bool]) -> AnySelect:
-    """Select whether blocked jobs are due, any exists, and messages and hooks are due.
+    """Select which kinds of work the resolver has: (is_due, has_blocked, has_messages, has_hooks).
+
+    ``is_due`` is true if a blocked job is `UNRESOLVED` or an ``awaited`` parent has finished. ``has_blocked`` is true
+    if any job is blocked. The last two tell whether messages have to be delivered, and failure hooks enqueued.
 
     Args:
         hook_conditions: Restrict the failed jobs whose hooks count.
@@ -181,22 +196,27 @@ def probe(*hook_conditions: ColumnElement[bool]) -> AnySelect:
 
 @cache
 def ended_parents() -> Executable:
-    """Select the IDs of up to ``chunk_size`` awaited jobs that have ended, starting at ``after_parent``."""
+    """Select the IDs of up to ``chunk_size`` finished jobs that are flagged ``awaited``, from ``after_parent`` on."""
     return _ENDED_PARENTS.where(JOB.c.id >= _AFTER_PARENT).limit(_CHUNK_SIZE)
 
 
 @cache
 def watched_parents() -> Executable:
-    """Select (id, awaited) of the parents above ``after_parent`` that the next ``chunk_size`` blocked jobs watch."""
+    """Select (id, awaited) of the parent that each of up to ``chunk_size`` blocked jobs watches, in order of that ID.
+
+    It starts after the ID ``after_parent``. If ``awaited`` is not true, the parent was deleted or has lost its flag,
+    so `ended_parents` will never report it.
+    """
     watched = select(JOB.c.waits_for.label("id"), job_column("awaited", JOB.c.waits_for).label("awaited"))
     return watched.where(blocked(), JOB.c.waits_for > _AFTER_PARENT).order_by(JOB.c.waits_for).limit(_CHUNK_SIZE)
 
 
 @cache
 def lock_children() -> Executable:
-    """Lock up to ``chunk_size`` jobs that watch a job in the sorted array ``parent_id``; returns (waits_for, id).
+    """Lock up to ``chunk_size`` blocked jobs whose ``waits_for`` is in the sorted array ``parent_id``.
 
-    The array ``parent_after_id`` has, for each parent, the ID after which to start.
+    Returns (waits_for, id) of each, and skips locked jobs. The array ``parent_after_id`` has, for each parent, the ID
+    of the child after which to start.
     """
     parent = unnest_params("parent", {"id": UUID_ARRAY, "after_id": UUID_ARRAY})
     key = JOB.c.waits_for, JOB.c.id
@@ -212,9 +232,10 @@ def lock_children() -> Executable:
 
 @cache
 def misplaced_edges() -> Executable:
-    """Select the edges (job_id, parent_id) whose child is ahead of its parent in FIFO order, and both are unfinished.
+    """Select the edges (job_id, parent_id) whose child comes before its parent in FIFO order, (created_at, id).
 
-    The search covers the parents and the children of the jobs in the array ``job_id``.
+    With ``fifo``, two such jobs would wait for each other. The search covers the edges from the jobs in the array
+    ``job_id`` to their unfinished parents and children.
     """
     job, other = JOB.alias("examined"), JOB.alias("other")
     given = select(job.c.id, job.c.created_at).where(in_array(job.c.id, JOB_IDS)).cte("given")
@@ -233,7 +254,11 @@ def misplaced_edges() -> Executable:
 
 @cache
 def move_behind_parents() -> Executable:
-    """Move the unlocked jobs in the array ``job_id`` to just behind their unfinished parents; returns their topics."""
+    """Move the blocked jobs in the array ``job_id`` behind their unfinished parents in FIFO order; returns the topics.
+
+    It raises ``created_at`` to just after that of the latest parent, and makes the job `UNRESOLVED`. Locked jobs are
+    skipped.
+    """
     parent = JOB.alias("parent")
     created_at = select(parent.c.created_at).where(
         parent.c.id == _EDGE.parent_id, _is_one_of(parent.c.state, UNFINISHED)
@@ -248,7 +273,8 @@ def move_behind_parents() -> Executable:
 def next_parents() -> Executable:
     """Select (id, parent_id, has_unsuccessful_parent) of the jobs in the array ``job_id``.
 
-    ``parent_id`` is the next unfinished parent to watch. The last column is only looked up if there is none.
+    ``parent_id`` is the next unfinished parent to watch, or NULL if all have finished. Only in that case is
+    ``has_unsuccessful_parent`` looked up, which tells whether any parent is dead, canceled or deleted.
     """
     remaining = select(_EDGE.parent_id).where(_EDGE.job_id == JOB.c.id, _EDGE.parent_id <= JOB.c.waits_for)
     parent_id = _first(remaining.where(_is_one_of(_PARENT_STATE, UNFINISHED)).order_by(_EDGE.parent_id.desc()))
@@ -259,9 +285,10 @@ def next_parents() -> Executable:
 
 @cache
 def lock_failed_parents() -> Executable:
-    """Keep the failed parents of the jobs in the array ``job_id`` from being replayed until the transaction ends.
+    """Lock the failed parents of the jobs in the array ``job_id``, so that they cannot be replayed meanwhile.
 
-    Returns the IDs of those jobs of which one is locked, as it is by a replay that has not committed.
+    Returns the IDs of the children with a parent that could not be locked, for example because an uncommitted replay
+    has locked it. These children must not be canceled yet.
     """
     given = JOB_IDS.subquery("given")
     parent = JOB.alias("parent")
@@ -272,14 +299,14 @@ def lock_failed_parents() -> Executable:
 
 @cache
 def failed_children() -> Executable:
-    """Select the IDs in the array ``job_id`` that have a `failure`."""
+    """Select those IDs in the array ``job_id`` whose job has a required parent that is dead, canceled or deleted."""
     given = JOB_IDS.subquery("given")
     return select(given.c.id).where(failure(given.c.id).is_not(None))
 
 
 @cache
 def examine_again() -> Executable:
-    """Make the resolver start over with the jobs in the array ``job_id``."""
+    """Make the jobs in the array ``job_id`` `UNRESOLVED`, so that the resolver examines all their parents again."""
     return update_keeping_timestamp(IN_CHUNK).values(waits_for=UNRESOLVED)
 
 
@@ -287,7 +314,7 @@ def examine_again() -> Executable:
 def flag_parents() -> Executable:
     """Set ``awaited`` on the unlocked jobs in the array ``job_id``; returns (id, topic).
 
-    One that has ended meanwhile is skipped, because another resolver may be about to clear its flag.
+    A parent that has finished meanwhile is skipped, because another resolver may be about to clear its flag.
     """
     unfinished = skip_locked(IN_CHUNK, ~in_states(TERMINAL))
     return update_keeping_timestamp(unfinished).values(awaited=true()).returning(JOB.c.id, JOB.c.topic)
@@ -295,7 +322,7 @@ def flag_parents() -> Executable:
 
 @cache
 def watch_parents() -> Executable:
-    """Make each job in the array ``watch_id`` watch the corresponding one in ``watch_parent_id``."""
+    """Set ``waits_for`` of each job in the array ``watch_id`` to the ID at its position in ``watch_parent_id``."""
     watch = select(unnest_params("watch", {"id": UUID_ARRAY, "parent_id": UUID_ARRAY})).cte("watches")
     parent_id = _first(select(watch.c.parent_id).where(watch.c.id == JOB.c.id))
     return update_keeping_timestamp(in_array(JOB.c.id, select(watch.c.id))).values(waits_for=parent_id)
@@ -303,9 +330,9 @@ def watch_parents() -> Executable:
 
 @cache
 def cancel_children() -> Executable:
-    """Cancel the jobs in the array ``job_id`` with their `failure`; returns (id, topic, attempts, last_error).
+    """Cancel the jobs in the array ``job_id`` because a parent has failed; returns (id, topic, attempts, last_error).
 
-    They keep ``waits_for``, which shows a replay that they were never released.
+    ``last_error`` names the parent. The jobs keep ``waits_for``, which tells a later replay that they never ran.
     """
     canceled = cancel_where(IN_CHUNK).values(last_error=FAILURE_PREFIX + failure())
     return canceled.returning(*JOB.c["id", "topic", "attempts", "last_error"])
@@ -332,9 +359,10 @@ def unflag_parents() -> Executable:
 
 @cache
 def lock_originals() -> Executable:
-    """Lock the finished jobs in the array ``job_id`` against `lock_failed_parents`; returns (id, waits_for).
+    """Lock the finished jobs in the array ``job_id`` before they are replayed; returns (id, waits_for).
 
-    Those that have a replay are left out, so that transactions which only find it do not wait for each other.
+    The lock conflicts with `lock_failed_parents`, so the resolver does not cancel their children meanwhile. Jobs that
+    already have a replay are left out, so that transactions which only look that replay up do not wait for each other.
     """
     originals = select(JOB.c.id, JOB.c.waits_for).where(IN_CHUNK, in_states(TERMINAL).is_(true()))
     originals = originals.where(_replay_id(JOB).is_(None))
@@ -343,7 +371,10 @@ def lock_originals() -> Executable:
 
 @cache
 def replayed_parents() -> Executable:
-    """Select the edges from the jobs in the array ``job_id`` to failed parents that have a replay, with ``copy_id``."""
+    """Select the edges from the jobs in the array ``job_id`` to failed parents that have been replayed.
+
+    Each row has the columns of ``brooq_dependency``, and the ID of the parent's replay as ``copy_id``.
+    """
     given = JOB_IDS.subquery("given")
     parent = JOB.alias("parent")
     copy_id = select(case((_has_failed(parent), _replay_id(parent)))).where(parent.c.id == _EDGE.parent_id)
@@ -362,7 +393,10 @@ def delete_edges() -> Executable:
 
 @cache
 def merge_edges() -> Executable:
-    """Insert the `edge_parameters`. A job that already has the parent keeps the first and stricter of the two edges."""
+    """Insert the edges in the `edge_parameters`.
+
+    If an edge exists already, it becomes ``required`` if either version is, and keeps the lower ``position``.
+    """
     edges = insert(DEPENDENCY).from_select(list(_EDGE), _GIVEN_EDGES)
     merged = {
         "required": or_(_EDGE.required, edges.excluded.required),
@@ -372,9 +406,10 @@ def merge_edges() -> Executable:
 
 
 def blocking_values(available_at: ColumnElement[Any]) -> dict[str, ColumnElement[Any]]:
-    """Return the column values that block the copy of a job if the original has parents, or else use *available_at*.
+    """Return ``waits_for`` and ``available_at`` for the replay of a job: blocked if the job has parents.
 
-    The copy of a hook is not blocked, because it would then follow a replay of the failed job.
+    Otherwise the replay is due at *available_at*. The replay of a failure hook is never blocked. The hook's parent is
+    the job that failed, and the resolver would replace that parent with its replay.
     """
     has_parents = and_(_first(parents_of()).is_not(None), func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_(None))
     return {
@@ -384,7 +419,7 @@ def blocking_values(available_at: ColumnElement[Any]) -> dict[str, ColumnElement
 
 
 def with_copied_edges(insert_copies: Insert) -> AnySelect:
-    """Apply `with_edges` to give the `COPIES` the parents of their originals."""
+    """Make *insert_copies* also insert edges, so that each of the `COPIES` has the same parents as its original."""
     edges = (
         parents_of(COPIES.c.job_id).add_columns(_EDGE.required, _EDGE.position).correlate(COPIES).lateral("original")
     )
@@ -393,10 +428,10 @@ def with_copied_edges(insert_copies: Insert) -> AnySelect:
 
 @cache
 def adopt_children() -> Executable:
-    """Point the never-released children of replayed jobs at their `COPIES`.
+    """Move the edges of children that never ran from their replayed parents to the parents' `COPIES`.
 
-    Returns (id, has_failed_parent) of each. Updating the children serializes concurrent replays of their parents, so
-    the last one sees that no failed parent remains.
+    Returns (id, has_failed_parent) of each child; the flag is true if it was canceled because of a parent. Updating the
+    children serializes concurrent replays of their parents, so the last replay sees that no failed parent remains.
     """
     of_originals = and_(_BY_PARENT, in_array(_EDGE.parent_id, select(COPIES.c.job_id)))
     children = (
@@ -413,9 +448,9 @@ def adopt_children() -> Executable:
 
 @cache
 def blocked_descendants() -> Executable:
-    """Select the edges (id, parent_id) from the jobs in the array ``job_id`` to their unfinished descendants.
+    """Select (id, parent_id) for the unfinished children, grandchildren and so on of the jobs in the array ``job_id``.
 
-    They are in the enqueue order of ``id``.
+    There is one row per edge. The rows are in the order in which the descendants were enqueued.
     """
     found = JOB_IDS.add_columns(cast(null(), Uuid).label("parent_id")).cte("found", recursive=True)
     children = children_of(found.c.id).where(_is_one_of(_CHILD_STATE, UNFINISHED))
@@ -427,7 +462,10 @@ def blocked_descendants() -> Executable:
 
 @cache
 def move_to_back() -> Executable:
-    """Move the blocked jobs in the array ``job_id`` to the end of their FIFO queues, in order."""
+    """Move the blocked jobs in the array ``job_id`` to the end of the FIFO order, by giving them a new ``created_at``.
+
+    They keep the order of the array, and become `UNRESOLVED`.
+    """
     given = select(unnest_params("job", {"id": UUID_ARRAY}, numbered=True)).subquery("given")
     created_at = func.statement_timestamp() + given.c.n * _MICROSECOND
     moved = update_keeping_timestamp(JOB.c.id == given.c.id, blocked().is_(true()))
@@ -435,6 +473,7 @@ def move_to_back() -> Executable:
 
 
 def _replay_id(job: FromClause) -> ColumnElement[Any]:
+    """Return the ID of the replay of *job*, or NULL. The replay is found by its idempotency key."""
     replay = JOB.alias()
     key = literal_column(f"'{REPLAY_KEY_PREFIX}'", Text) + cast(job.c.id, Text)
     found = select(replay.c.id).where(replay.c.topic == job.c.topic, replay.c.idempotency_key == key)

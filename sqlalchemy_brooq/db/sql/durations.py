@@ -24,9 +24,9 @@ def count_finished(start: datetime, limit: int) -> AnySelect:
 
 
 def percentiles(topic: str, start: datetime, width: timedelta, buckets: int, jobs_per_bucket: int) -> AnySelect:
-    """Select (bucket, jobs, run, wait) for each bucket that has jobs, and with a NULL ``bucket`` for all of them.
+    """Select (bucket, jobs, run, wait) for each time bucket that has jobs, and a total row whose ``bucket`` is NULL.
 
-    ``run`` and ``wait`` are the p50 and the p95 in seconds, of the last attempts of done and dead jobs. Only the latest
+    ``run`` and ``wait`` are arrays [p50, p95] in seconds, for the last attempts of done and dead jobs. Only the latest
     *jobs_per_bucket* jobs of a bucket are read.
     """
     numbers = select(func.generate_series(0, buckets - 1).label("bucket")).subquery()

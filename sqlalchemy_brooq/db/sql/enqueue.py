@@ -62,7 +62,7 @@ _PACKED_ARRAYS: Final = {
     **dict.fromkeys(("meta", *KEY_COLUMNS), TEXT_ARRAY),
 }
 DURATION_PARAMETERS: Final = {"available_at": "delay", "expires_at": "expires_in"}
-"""The parameter that sets each of these columns relative to the start of the statement."""
+"""For each timestamp column, the interval parameter that sets it relative to the start of the statement."""
 DEBOUNCED_COLUMNS: Final = ("payload", "meta", "expires_at", "available_at", "updated_at", "on_failure")
 """The columns that `debounce_job` replaces."""
 NOTIFY_LOCK_TIMEOUT: Final = "100ms"
@@ -80,7 +80,7 @@ def insert_job(*names: str, timestamps: bool) -> Insert:
 
     Args:
         names: The parameters: entries of `PARAMETER_TYPES`, or other columns.
-        timestamps: As for `insert_jobs`, whose result it has.
+        timestamps: As for `insert_jobs`. Both statements return the same columns.
     """
     values = _single_job_values(names)
     return _insert(values, select(*values.values()), timestamps=timestamps)
@@ -93,13 +93,14 @@ def debounce_job(*names: str) -> Executable:
     The update locks the row, so workers skip it until the commit. If a worker has claimed it first, a new job is
     inserted. Nothing is written or returned if the id exists.
 
-    Parameters: those of `insert_job`; ``max_delay``; and ``is_new``, whether the object was never enqueued.
+    Parameters: those of `insert_job`; ``max_delay``; and ``is_new``, true if the `Job` was never enqueued before.
     """
     values = _single_job_values(names)
     # A literal, because Citus does not pass on parameters in ON CONFLICT.
     max_delay = cast(bind("max_delay", type_=sa.Interval, literal_execute=True), sa.Interval)
     values["available_at"] = func.least(values.get("available_at", func.now()), _add(_STATEMENT_TIME, max_delay))
-    # Under SERIALIZABLE, the lookup would lock the index page into which all other producers insert.
+    # A new job's ID cannot exist yet. Under SERIALIZABLE, looking it up anyway would put a predicate lock on the index
+    # page into which all other producers insert.
     skip_lookup = bind("is_new", type_=sa.Boolean) & _has_isolation("serializable")
     row = select(*values.values()).where(skip_lookup | ~sa.exists().where(JOB.c.id == values["id"]))
     statement = insert(JOB).from_select(list(values), materialized(row), include_defaults=False)
@@ -114,10 +115,11 @@ def debounce_job(*names: str) -> Executable:
 def find_starved_job() -> Executable:
     """Select the id of the waiting job with a debounce key, if it is overdue and another transaction has locked it.
 
+    Workers skip locked jobs, so producers that keep updating such a job in turns could keep it from ever running.
     Parameters: ``topic``; ``debounce_key``; and ``max_age``, the interval after which the job is overdue.
     """
     is_overdue = (
-        _has_isolation("read committed"),  # at a stricter level, producers fail instead of taking turns
+        _has_isolation("read committed"),  # at a stricter level, concurrent updates fail instead of queuing up
         JOB.c.topic == _parameter("topic"),
         JOB.c.debounce_key == _parameter("debounce_key"),
         DEBOUNCING,
@@ -179,7 +181,7 @@ def find_jobs(*keys: str, all_columns: bool = False) -> Executable:
     each row, so that no plan reads the whole table. Parameters: the arrays ``id`` and ``topic``, and *keys*.
 
     Args:
-        keys: Those of the `LOOKUP_KEYS` that the given jobs have.
+        keys: The `LOOKUP_KEYS` that at least one of the given jobs has.
         all_columns: Whether to select the other columns of the rows as well.
     """
     given = _unnest(("id", "topic", *keys))
@@ -188,16 +190,18 @@ def find_jobs(*keys: str, all_columns: bool = False) -> Executable:
         jobs = jobs.add_columns(sa.and_(leaving(Event.CLAIMED), JOB.c.expires_at <= func.now()).label("is_expired"))
     lookups = {key: jobs.where(JOB.c.topic == given.c.topic, JOB.c[key] == given.c[key]) for key in keys}
     if "unique_key" in lookups:
-        # A snapshot of REPEATABLE READ may still show the predecessor of a job that this transaction has inserted.
+        # Under REPEATABLE READ, the snapshot may still show an earlier job with the key as unfinished, beside the job
+        # that this transaction has inserted. Take the newer job.
         lookups["unique_key"] = lookups["unique_key"].where(holds_unique_key()).order_by(JOB.c.created_at.desc())
     return _first_for_each(given, sa.union_all(*lookups.values(), jobs.where(JOB.c.id == given.c.id)))
 
 
 @cache
 def find_ended_jobs(*, all_columns: bool = False) -> Executable:
-    """Like `find_jobs` for ``unique_key``, but select the last job with the key that has ended.
+    """Like `find_jobs`, but select the most recently finished job with each given ``unique_key``.
 
-    Finished jobs are not indexed by their key, so this reads ``job_terminal`` back to the start of the transaction.
+    This finds a job that prevented an insert, and finished before `find_jobs` looked for it. Finished jobs are not
+    indexed by their key, so this reads the index ``job_terminal`` back to the start of the transaction.
     """
     given = _unnest(("id", "topic", "unique_key"))
     has_key = JOB.c.topic == given.c.topic, JOB.c.unique_key == given.c.unique_key
@@ -208,7 +212,7 @@ def find_ended_jobs(*, all_columns: bool = False) -> Executable:
 
 @cache
 def find_held_key() -> Executable:
-    """Select the unique key of the job ``job_id``, unless it has ended."""
+    """Select the unique key of the job ``job_id``; no row if the job has none or has finished."""
     return select(JOB.c.unique_key).where(JOB.c.id == JOB_ID, holds_unique_key().is_(sa.true()))  # not via job_unique
 
 
@@ -241,10 +245,13 @@ def job_table_oid() -> Executable:
 
 
 def schema_channel() -> ColumnElement[str]:
-    """Return the channel of a job table: ``brooq.SCHEMA``, or ``brooq`` in ``public``.
+    """Return the NOTIFY channel for a job table: ``brooq.SCHEMA``, or just ``brooq`` for the schema ``public``.
 
-    The schema is that of the parameter ``table``, an OID. If that is missing, or belongs to a partition or a Citus
-    shard, it is the parameter ``schema``, or else the one in which the ``search_path`` finds the table.
+    The first of these that is known decides the schema:
+
+    1. The parameter ``table``, the OID of the table that was written, unless that is a partition or a Citus shard.
+    2. The parameter ``schema``.
+    3. The schema in which the ``search_path`` finds the table.
     """
     written = _schema_of(cast(bind("table", None, sa.BigInteger), OID))
     visible = _schema_of(func.to_regclass(_constant(JOB.name)))
@@ -257,13 +264,15 @@ def notify(*, limit_wait: bool = False) -> Executable:
     """Notify the workers on commit. Parameters: those of `schema_channel`, and ``wakeups``, the payloads.
 
     Args:
-        limit_wait: Let the commit fail after `NOTIFY_LOCK_TIMEOUT`. The transaction must contain nothing else.
+        limit_wait: Let the commit fail if it waits longer than `NOTIFY_LOCK_TIMEOUT` for the global lock of NOTIFY.
+            The transaction must contain nothing else.
     """
     statement = select(func.pg_notify(schema_channel(), func.unnest(bind("wakeups", type_=TEXT_ARRAY))))
     if not limit_wait:
         return statement
     limit = func.set_config(_constant("lock_timeout"), _constant(NOTIFY_LOCK_TIMEOUT), sa.true())
-    # With the test helpers, this is a savepoint in a transaction that has written, and the setting would outlast it.
+    # Only set the timeout in a transaction that has not written. With the test helpers, the statement runs in a
+    # savepoint of the test's transaction, and the timeout would apply to the rest of the test.
     return statement.add_columns(sa.case((func.pg_current_xact_id_if_assigned().is_(None), limit)))
 
 
@@ -345,7 +354,7 @@ def _column_values(given: Mapping[str, ColumnElement[Any]]) -> dict[str, ColumnE
     if "concurrency_key" in given or "debounce_key" in given:
         updated_at = values.setdefault("created_at", _STATEMENT_TIME)  # the FIFO order, and the start of max_delay
     if durations := [given[name].is_not(None) for name in DURATION_PARAMETERS.values() if name in given]:
-        # So that a row tells from when its durations count, which `advance_time` needs.
+        # Store the time from which ``delay`` and ``expires_in`` count. The test helpers need it to move the clock.
         updated_at = sa.case((sa.or_(*durations), _STATEMENT_TIME), else_=func.coalesce(updated_at, func.now()))
     if updated_at is not None:
         values.setdefault("updated_at", updated_at.label("updated_at"))

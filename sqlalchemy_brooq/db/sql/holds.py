@@ -1,7 +1,10 @@
-"""Statements for holds, and for the other rows that keep the jobs of a key from starting.
+"""Statements for holds, which ``Snooze(hold=...)`` puts on a topic or a concurrency key, and for rate limits per key.
 
-Rows of ``brooq_hold`` and ``brooq_key`` are inserted and deleted, but never updated. So no worker waits for another one
-or for an uncommitted ``resume``, and of several rows the one that ends last applies.
+``brooq_hold`` has the holds on whole topics. A row of ``brooq_key`` says that no job of a key starts before
+``free_at``, because of a hold (``is_hold``) or because the key's next rate limit token is not due yet.
+
+Rows of both tables are inserted and deleted, but never updated, so no worker waits for another worker or for an
+uncommitted ``resume``. If a topic or key has several rows, the row that ends last applies.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ from sqlalchemy_brooq.models import HOLD, JOB, KEY
 from sqlalchemy_brooq.states import LEASED, PRIORITIES, TERMINAL
 
 NO_KEY: Final = literal_column("0::bigint", BigInteger())
-"""Stands for the hash of the jobs without a key, which count as one group."""
+"""The ``key_hash`` of the jobs without a concurrency key. Holds and limits treat them as if they shared one key."""
 
 _ONE: Final = literal_column("1", Integer())
 _HOLDS_TOPIC: Final = HOLD.c.held_until > func.now()
@@ -46,7 +49,7 @@ def hash_key(key: Any) -> ColumnElement[int]:
 
 
 def key_group(key: Any) -> ColumnElement[int]:
-    """Return the ``key_hash`` under which a concurrency key, or the lack of one, is stored."""
+    """Return the ``key_hash`` of a concurrency key in ``brooq_key``: its hash, or `NO_KEY` if *key* is NULL."""
     return func.coalesce(hash_key(key), NO_KEY)
 
 
@@ -66,7 +69,10 @@ def end_holds(topic: str) -> AnySelect:
 
 
 def spend_key_tokens() -> Executable:
-    """Record that the keys ``key_hash`` of ``topic_name`` have their next token at ``key_free_at``, in Unix seconds."""
+    """Record when some concurrency keys of the topic ``topic_name`` get their next rate limit token.
+
+    Parameters: the arrays ``key_hash`` and ``key_free_at``, the latter in Unix seconds.
+    """
     key = unnest_params("key", {"hash": HASH_ARRAY, "free_at": PackedArray(Double(), repr)})
     topic = bindparam("topic_name", type_=Text()).label("topic")
     return _insert(KEY, select(key.c.hash, topic, func.to_timestamp(key.c.free_at), false().label("is_hold")))
@@ -74,9 +80,9 @@ def spend_key_tokens() -> Executable:
 
 @cache
 def delete_ended() -> AnySelect:
-    """Delete up to ``chunk_size`` rows of each table that ended over a second ago; returns the larger count.
+    """Delete the rows of ``brooq_hold`` and ``brooq_key`` that ended over a second ago, up to ``chunk_size`` of each.
 
-    By then the token bucket of a key is full, as if it had no row.
+    Returns the larger of the two counts. After that second, a key's token bucket is full, as if the key had no row.
     """
     counts = []
     for table, ends_at in ((HOLD, HOLD.c.held_until), (KEY, KEY.c.free_at)):
@@ -89,9 +95,10 @@ def delete_ended() -> AnySelect:
 
 
 def applies_to_key() -> ColumnElement[bool]:
-    """Match the rows of ``brooq_key`` that a worker obeys, given the seconds ``key_interval`` between two tokens.
+    """Match the rows of ``brooq_key`` that a worker obeys: all holds, and the tokens that fit the current rate limit.
 
-    A token that is further away was spent under a rate that has since been raised, or removed if that is NULL.
+    The parameter ``key_interval`` is the seconds between two tokens, or NULL without a ``key_rate_limit``. A row whose
+    token is due later than that was written under a lower rate, and is ignored.
     """
     horizon = func.statement_timestamp() + bindparam("key_interval", type_=Double) * SECOND
     return KEY.c.is_hold | (KEY.c.free_at <= horizon)
@@ -104,7 +111,7 @@ def key_free_at(topic: Any, key_hash: ColumnElement[int], *conditions: ColumnEle
 
 
 def key_not_held() -> ColumnElement[bool]:
-    """Match the jobs whose key is not held, with one lookup for each."""
+    """Match the jobs whose concurrency key is not on hold. It takes one lookup per job, which suits a few jobs."""
     return key_free_at(JOB.c.topic, key_group(JOB.c.concurrency_key), _HOLDS_KEY).scalar_subquery().is_(None)
 
 
@@ -115,7 +122,10 @@ def among_held_keys() -> ColumnElement[bool]:
 
 
 def next_key_free(topic: ColumnElement[str], *, is_hold: bool) -> ColumnElement[float]:
-    """Return when the next hold on a key of *topic* ends, or else when its next token is due, in Unix seconds."""
+    """Return when the next hold on any key of *topic* ends, in Unix seconds; NULL if no key is on hold.
+
+    If not *is_hold*, return when the next rate limit token of any key is due instead.
+    """
     kind = KEY.c.is_hold if is_hold else ~KEY.c.is_hold
     rows = select(KEY.c.free_at).where(KEY.c.topic == topic, kind, KEY.c.free_at > func.now())
     return to_seconds(rows.order_by(KEY.c.free_at).limit(_ONE).correlate_except(KEY).scalar_subquery())
@@ -128,12 +138,16 @@ def next_topic_free(topics: ColumnElement[Any]) -> ColumnElement[float]:
 
 
 def held_topics() -> AnySelect:
-    """Select the topics that are held as a whole."""
+    """Select the topics that are on hold as a whole, as opposed to having a hold on a key."""
     return select(HOLD.c.topic).where(_HOLDS_TOPIC).distinct().order_by(HOLD.c.topic)
 
 
 def waits(topic: str, key: str | None) -> AnySelect:
-    """Select, for display, what the jobs of a key wait for: (topic_hold, key_hold, key_token), each a time or NULL."""
+    """Select, for display, until when the jobs of a concurrency key must wait: (topic_hold, key_hold, key_token).
+
+    The columns are the end of the topic's hold, the end of the key's hold, and the time of the key's next rate limit
+    token. Each is NULL if it does not apply.
+    """
     key_hash = key_group(bindparam(None, key, type_=Text()))
     times = {
         "topic_hold": select(func.max(HOLD.c.held_until)).where(HOLD.c.topic == topic, _HOLDS_TOPIC),

@@ -33,9 +33,9 @@ def failed_jobs() -> Executable:
 
 @cache
 def assign_hooks() -> Executable:
-    """Give the unlocked jobs in the array ``job_id`` the IDs in ``job_hook_id``, if their hook is still due.
+    """Set ``hook_id`` of the failed jobs in the array ``job_id`` to the new IDs in the array ``job_hook_id``.
 
-    Returns (id, hook_id) of each.
+    Jobs that are locked or already have a hook are skipped. Returns (id, hook_id) of each updated job.
     """
     given = select(unnest_params("job", {"id": UUID_ARRAY, "hook_id": UUID_ARRAY})).cte("given")
     is_due = skip_locked(IN_CHUNK, needs_hook().is_(true()))  # IS TRUE: by ID
@@ -45,7 +45,9 @@ def assign_hooks() -> Executable:
 
 @cache
 def insert_hooks() -> Executable:
-    """Insert the assigned hooks of the jobs in the array ``job_id``, and the `edge_parameters`; returns (id, topic).
+    """Insert the hook of each failed job in the array ``job_id``, with the ID from `assign_hooks`; returns (id, topic).
+
+    The `edge_parameters` are inserted too, which make each failed job the parent of its hook.
 
     The payload is copied on the server, because decoding it in Python could change a number.
     """

@@ -1,4 +1,4 @@
-"""Statements that search for jobs, and that cancel or retry them in batches."""
+"""Statements that search for jobs, and that cancel or retry them in chunks."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ SLEEP_PATTERN: Final = r'^\{"sleep": ([0-9]{1,10}\.[0-9]+)\}$'
 """Matches the value of a step that is a sleep, in Python and in SQL. The group is the duration in seconds."""
 
 SHOWN_OPTIONS: Final = tuple(name for name in OPTION_COLUMNS if name not in PRIVATE_FIELDS.values())
-"""The columns that the details of a job add for its options."""
+"""The columns with a job's enqueue options that its details always show; `PRIVATE_FIELDS` are left out."""
 
 _SEARCHED_KEYS: Final[Mapping[str, ColumnElement[bool]]] = {
     "idempotency_key": JOB.c.idempotency_key.is_not(None),
@@ -88,7 +88,10 @@ _SEARCHED_KEYS: Final[Mapping[str, ColumnElement[bool]]] = {
 }
 """The columns in which `match_topics` looks for a key, with the predicates of their indexes."""
 _VARIABLE_WORD: Final = r"[\w.+-]*(?:[\d@]|_[A-Za-z]*[a-z][A-Z])[\w.@-]*(?:,\d[\d.]*)*"
-"""A word with a digit, an email address, or a random ID that has no digit by chance, such as ``req_LqXbTzWe``."""
+"""Matches the parts of an error message that vary between jobs, which `error_group` ignores.
+
+These are words with a digit, email addresses, and random IDs that happen to have no digit, such as ``req_LqXbTzWe``.
+"""
 _EXCEPTION_NAME: Final = r"^[A-Z_]\w*"
 _HTTP_STATUS: Final = r"(?i)(?:http|status|code)[a-z_]*\W{1,3}(?:error )?([1-5]\d\d)\M"
 _STARTS_HOOK: Final = and_(has_unused_hook(), ~in_states(TERMINAL)).label("starts_hook")
@@ -96,7 +99,7 @@ _STARTS_HOOK: Final = and_(has_unused_hook(), ~in_states(TERMINAL)).label("start
 
 
 def match_topics(topics: Collection[str], key: str | None = None) -> Conditions:
-    """Match jobs of *topics* (any topic if empty) that hold *key*, if given, as their idempotency or unique key."""
+    """Match jobs of *topics* (any topic if empty) that have *key*, if given, as their idempotency or unique key."""
     conditions: Conditions = [JOB.c.topic.in_(topics)] if topics else []
     if key is None:
         return conditions
@@ -126,7 +129,7 @@ def match_states(states: frozenset[JobState], if_finished: Conditions) -> Condit
 
 
 def match_waiting(waiting: Waiting) -> ColumnElement[bool]:
-    """Match the jobs that are ready, scheduled, blocked or waiting for a message, among those that can be claimed."""
+    """Match the jobs that wait in the way that *waiting* names. The caller must also restrict the state."""
     if waiting == "blocked":
         return blocked()
     is_due = JOB.c.available_at <= func.now()
@@ -152,7 +155,8 @@ def match_payload(path: Sequence[str], value: str) -> ColumnElement[bool]:
 
 def match_error(text: str) -> ColumnElement[bool]:
     """Match jobs whose ``last_error`` contains *text*. Unlike in LIKE, no character is special."""
-    # With only "> 0", the planner expects a third of all jobs to match, and reads the whole table in order of ID.
+    # sign() = 1 means "> 0". With a plain "> 0", the planner expects a third of all jobs to match, and reads the whole
+    # table in order of ID.
     return and_(JOB.c.last_error.is_not(None), func.sign(func.strpos(JOB.c.last_error, text)) == 1)
 
 
@@ -163,10 +167,10 @@ def error_type() -> ColumnElement[str]:
 
 
 def error_group(error: ColumnElement[str | None] = JOB.c.last_error) -> ColumnElement[str]:
-    """Return an ID that all errors share which differ only in IDs, numbers and email addresses.
+    """Return a hash that is the same for all errors that differ only in IDs, numbers and email addresses.
 
-    The name of the exception and an HTTP status count in full, because a 402 and a 502 need different remedies. It is a
-    hash, because a message may be too long for a URL.
+    For example, "order 17 not found" and "order 42 not found" are in one group. The exception's name and an HTTP status
+    are kept, because a 402 and a 502 need different remedies. It is a hash, because a message may not fit into a URL.
     """
     masked = func.regexp_replace(error, _VARIABLE_WORD, "0", "g")
     pattern = func.concat(func.substring(error, _EXCEPTION_NAME), " ", func.substring(error, _HTTP_STATUS), " ", masked)
@@ -187,7 +191,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         "enqueued": JOB.c.meta[REPLAY_ATTRIBUTION],
         "replayed": REPLAY.c.meta[REPLAY_ATTRIBUTION],
     }
-    # The rest of the cursor is a key from the application's table, which no mask would match.
+    # Show only the counts of the batch cursor. It also has a key from the application's table, which no mask hides.
     batches = json_object(count=STEP.c.value["batches"], rows=STEP.c.value["rows"])
     counts = select(cast(batches, Text)).where(STEP.c.job_id == job_id, IS_CURSOR)
     first_step = select(func.min(STEP.c.created_at)).where(STEP.c.job_id == job_id).scalar_subquery()
@@ -332,14 +336,14 @@ def is_sleeping() -> ColumnElement[bool]:
 
 
 def is_suspended() -> ColumnElement[bool]:
-    """Match the waiting jobs that an earlier start time would not help: they wait for parents, a message or a sleep."""
+    """Match the waiting jobs that wait for parents, a message or the end of a sleep. ``retry`` leaves these alone."""
     return or_(JOB.c.waits_for.is_not(None), JOB.c.receiving.is_not(None), is_sleeping())
 
 
 def retry_chunk(states: Iterable[JobState]) -> Executable:
-    """Make the unlocked jobs in the array ``job_id`` ready that are in *states* and only wait for their time.
+    """Make the jobs in the array ``job_id`` due now, if they are in *states* and scheduled for later.
 
-    Returns (id, topic) of each.
+    Locked and suspended jobs (`is_suspended`) are skipped. Returns (id, topic) of each changed job.
     """
     is_delayed = and_(in_states(CLAIMABLE & frozenset(states)), JOB.c.available_at > func.now())
     jobs = skip_locked(IN_CHUNK, is_delayed.is_(true()), ~is_suspended())  # IS TRUE: by ID, not via a partial index
@@ -367,7 +371,8 @@ def cancel_chunk(states: Iterable[JobState]) -> Executable:
 def job_statuses() -> AnySelect:
     """Select (id, topic, state, replay_id, is_cleared, failure, holder_id) of the jobs in the array ``job_id``.
 
-    ``holder_id`` is the unfinished job that has the same unique key.
+    These tell why a job was not canceled or replayed. ``is_cleared`` means that its payload was removed, ``failure``
+    describes a failed parent, and ``holder_id`` is the unfinished job that has the same unique key.
     """
     holder = JOB.alias("holder")
     has_key = holder.c.topic == JOB.c.topic, holder.c.unique_key == JOB.c.unique_key, holds_unique_key(holder)
@@ -377,7 +382,7 @@ def job_statuses() -> AnySelect:
 
 
 def is_worker_gone(job_id: UUID) -> AnySelect:
-    """Select whether the job is running on a worker that is gone."""
+    """Select whether the job is ``processing`` although its worker has stopped reporting; see `worker_gone`."""
     return select(worker_gone()).where(JOB.c.id == job_id)
 
 
@@ -407,11 +412,11 @@ def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelec
 
 
 def _json_text(column: ColumnElement[Any], max_bytes: int | None) -> ColumnElement[Any]:
-    """Return JSON as text, because decoding it could change a number."""
+    """Return a JSON column as text, or `TOO_LARGE` above *max_bytes*. Decoding it in Python could change a number."""
     text = cast(column, Text)
     if max_bytes is None:
         return text
-    # The stored size is known without reading the value, but may be that of a compressed one.
+    # Check the stored size first, which needs no read of the value. It may be compressed, so check the text's size too.
     sizes = func.pg_column_size(column), func.octet_length(text)
     return case(*((size > max_bytes, TOO_LARGE) for size in sizes), else_=text)
 

@@ -1,8 +1,8 @@
 """Keyset pagination over an application's ``select``, in the order of a primary key.
 
 A page takes two queries. The first finds its keys, and the second is the application's statement for that range.
-Both add conditions to the statement. So it is refused if fewer rows would change the remaining ones, or if its own
-conditions can override those.
+Both add conditions, the *bounds*, to the statement. A statement is therefore refused if its rows depend on each other,
+as with a window function, or if its own conditions can override the bounds, as with an OR in SQL text.
 
 PostgreSQL turns keys into text and back, so a key survives whatever its Python type and the driver would do to it.
 """
@@ -80,15 +80,15 @@ class Keyset:
         """The key's columns with their table, such as ``users.id``."""
 
     def types(self) -> AnySelect:
-        """Select the SQL type of each key column. The model may declare another one, which sorts differently."""
+        """Select the SQL type of each key column. The type that the model declares may differ, and sort differently."""
         nulls = (select(column).where(false()).scalar_subquery() for column in self._columns)
         names = (func.format_type(func.pg_typeof(null), literal_column("-1")) for null in nulls)
         return select(*names).execution_options(**self._statement.get_execution_options())
 
     def check_bounds(self, execute: Callable[[AnySelect], Result[Any]]) -> None:
-        """Raise ``ValueError`` if a row is selected whatever the bounds are.
+        """Raise ``ValueError`` if the statement ignores added conditions: if it returns a row despite ``AND false``.
 
-        This takes a query, because the session's listeners may add conditions too.
+        Inspecting the statement is not enough, because the session's listeners may add conditions when it is executed.
         """
         nothing = self._statement.with_only_columns(*self._columns).where(literal_column("false"))
         if execute(nothing.limit(1)).first() is not None:
@@ -102,7 +102,8 @@ class Keyset:
     def keys_after(self, key: Key | None, types: Sequence[str]) -> Iterator[AnySelect]:
         """Yield queries that together select the keys after *key*, or all, in order. Read them with `read_keys`.
 
-        There is one per column. Given ``a = 1 AND (a, b) > (1, 2)``, PostgreSQL would start at the first ``a = 1``.
+        There is one query per column: after (1, 2), these are ``a = 1 AND b > 2`` and ``a > 1``. A single
+        ``(a, b) > (1, 2)`` is slow if the statement itself has ``a = 1``: PostgreSQL then starts at the first such row.
         """
         keys = self._statement.with_only_columns(*map(_to_text, self._columns), *self._columns)
         keys = keys.order_by(*self._columns)
@@ -125,7 +126,8 @@ class Keyset:
     def between(self, first: Key, last: Key, types: Sequence[str]) -> AnySelect:
         """Return the statement for the keys from *first* to *last*. Read it with `read_rows`."""
         count = len(first)
-        # Only the first column of a row comparison ends an index scan, so leave out those that do not change.
+        # PostgreSQL ends an index scan only by the first column of a row comparison. So compare the leading columns
+        # that are the same in both keys with "=", and start the row comparison after them.
         shared = next((index for index in range(count) if first[index] != last[index]), count)
         low, high = _from_text(first, types), _from_text(last, types)
         bounds = *self._compare(ge, low, shared, count), *self._compare(le, high, shared, count)
@@ -134,7 +136,7 @@ class Keyset:
     def read_rows(self, result: Result[Any]) -> list[Any]:
         """Return the instances or rows in the result of `between`, without the repetitions of a joined eager load."""
         unique: list[Row[Any]] = []
-        # Such a load insists on unique(). This strategy keeps all rows, so that real duplicates are reported.
+        # A joined eager load requires unique(). This strategy removes no row, so that real duplicates are reported.
         for row in result.unique(lambda _: object()):
             if not unique or not self._source.has_same_key(row, unique[-1]):
                 unique.append(row)
@@ -171,7 +173,7 @@ class _Source(NamedTuple):
     key: Sequence[Any]
     name: str
     positions: Sequence[int | None]
-    """Where a row has the entity, or else each column of the key; ``None`` for one that is not selected."""
+    """The position of the entity in a result row, or else that of each key column; ``None`` if it is not selected."""
     mapper: Any = None
     is_entity: bool = False
 
@@ -217,7 +219,10 @@ def _to_plain_sql(statement: AnySelect) -> str:
 
 
 def _bounded_query(sql: str) -> str:
-    """Return the query in *sql* that has the bounds, without its subqueries. An eager load may have wrapped it."""
+    """Return the SELECT in *sql* that has the `_BOUNDS` placeholder, with its own subqueries removed.
+
+    This is the application's query. It is not always the outermost SELECT, because an eager load may have wrapped it.
+    """
     levels = [""]
     for part in re.split(r"([()])", sql):
         if part == "(":
@@ -270,7 +275,10 @@ def _has_text(element: Any) -> bool:
 
 
 def _first_source(statement: AnySelect) -> _Source:
-    """Return the first table of the FROM clause if its key is selected, and otherwise that of the first column."""
+    """Return the table or entity by whose primary key *statement* is paginated, or raise ``ValueError``.
+
+    This is the first table of the FROM clause if its key is selected, and otherwise the table of the first column.
+    """
     sources = list(_sources(statement))
     first_tables = [_leftmost(table) for table in statement.get_final_froms()[:1]]
     candidates = [source for source in sources if _leftmost(source.table) in first_tables] + sources[:1]
@@ -315,7 +323,10 @@ def _leftmost(table: FromClause) -> FromClause:
 
 
 def _describe(key: Iterable[Any]) -> str:
-    """Name the columns by their tables, because an alias or a schema may differ between two attempts."""
+    """Return a name such as ``users.id`` for the *key* columns.
+
+    It uses the underlying tables and no schema, because an alias or a schema may differ between two attempts.
+    """
     return ", ".join(min(f"{base.table.name}.{base.name}" for base in column.base_columns) for column in key)
 
 

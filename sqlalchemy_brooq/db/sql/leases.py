@@ -45,7 +45,10 @@ ONE_JOB: Final = JOB.c.id == JOB_ID
 MAX_REQUEUE_DELAY: Final = 3_600
 """The longest that a requeued job waits, in seconds."""
 ISOLATED_REQUEUES: Final = 2
-"""A burst runs a job alone once it has been requeued this many times, and leaves it behind at the next requeue."""
+"""The number of requeues after which a burst suspects a job of crashing its process, and runs the job alone.
+
+If the job is requeued once more, the burst ends without it.
+"""
 _MAX_DOUBLINGS: Final = 62
 
 
@@ -72,7 +75,7 @@ def write_progress() -> Executable:
 
 
 def still_owned() -> AnySelect:
-    """Select the positions of the claims that still hold an unexpired lease, without locking.
+    """Select the positions of the claims that still have an unexpired lease, without locking.
 
     This distinguishes rows that `renew` skipped from lost leases. Parameters: those of `renew`, except ``lease``.
     """
@@ -83,7 +86,7 @@ def still_owned() -> AnySelect:
 
 
 def release() -> Executable:
-    """Requeue the jobs that a worker has claimed without knowing it; returns the `REAPED` columns.
+    """Release the jobs that a worker has claimed without knowing it; returns the `REAPED` columns.
 
     This happens if a claim commits but its response is lost. Expired leases are left to the reaper, which counts them:
     such a job may have run and blocked the process. Parameters: ``worker``, and the arrays ``claim_id`` and
@@ -106,7 +109,7 @@ def release() -> Executable:
 
 
 def expire_leases() -> Executable:
-    """End the leases of the workers in the array ``workers`` now; returns the ID of each job."""
+    """Let the leases of the workers in the array ``workers`` expire now, for the reaper; returns the ID of each job."""
     is_theirs = JOB.c.locked_by == any_(bindparam("workers", type_=TEXT_ARRAY))
     jobs = update(JOB).where(skip_locked(_has_lease(), is_theirs))
     return jobs.values(locked_until=func.now(), updated_at=func.now()).returning(JOB.c.id)
@@ -116,9 +119,9 @@ def expire_leases() -> Executable:
 def reap(*conditions: ColumnElement[bool]) -> Executable:
     """Requeue up to ``chunk_size`` jobs whose lease has expired and that meet *conditions*.
 
-    Returns the columns `REAPED` and ``owner``, the worker whose lease it was.
+    Returns the columns `REAPED` and ``owner``, the worker that had the lease.
 
-    The arrays ``requeue_topic`` and ``requeue_limit`` hold the ``max_requeues`` of each topic. A job that has reached
+    The arrays ``requeue_topic`` and ``requeue_limit`` have the ``max_requeues`` of each topic. A job that has reached
     its limit becomes dead instead, with the error "lease expired N times".
 
     From its second requeue on, a job waits for a random delay. Its maximum starts at ``first_delay`` seconds (by
@@ -130,7 +133,10 @@ def reap(*conditions: ColumnElement[bool]) -> Executable:
 
 
 def expired_leases(*conditions: ColumnElement[bool]) -> AnySelect:
-    """Select and lock the jobs to reap: (id, poisoned, owner, delay). A poisoned job is at its ``max_requeues``."""
+    """Select and lock up to ``chunk_size`` jobs whose lease has expired: (id, poisoned, owner, delay).
+
+    A job is ``poisoned`` if it has reached its ``max_requeues``, and is to become dead instead of being requeued.
+    """
     limits = unnest_params("requeue", {"topic": Text(), "limit": Integer()})
     limit = select(func.min(limits.c.limit)).where(limits.c.topic == JOB.c.topic).scalar_subquery()
     poisoned = (JOB.c.requeues >= limit).is_(true()).label("poisoned")
@@ -167,12 +173,15 @@ def _has_lease() -> ColumnElement[bool]:
 
 
 def _unexpired() -> ColumnElement[bool]:
-    """Match unexpired leases. A plain comparison would let the planner read all of ``job_leased`` for each claim."""
+    """Match the jobs whose lease has not expired, in a form that no index can serve.
+
+    With a plain comparison, the planner might scan all of ``job_leased`` for each claim instead of using its ID.
+    """
     return func.coalesce(JOB.c.locked_until, MIN_TIMESTAMP) >= func.now()
 
 
 def _requeue_delay() -> ColumnElement[float]:
-    """Return the delay of a requeue in seconds.
+    """Return the seconds for which a requeued job waits before it is ready again; `reap` describes the rule.
 
     Without jitter, a job that kills its process would be claimed with the same neighbours again, and take them down
     each time. A burst cannot wait for delays, and runs such jobs one at a time instead.
@@ -188,7 +197,7 @@ def _reap_values(poisoned: ColumnElement[bool], delay: ColumnElement[float]) -> 
     """Return the values to write for an expired lease: a requeue, or a failure if *poisoned*."""
     # Plain SQL may have set requeues to the maximum integer; an overflow would fail the whole chunk.
     error = func.concat("lease expired ", cast(JOB.c.requeues, BigInteger) + 1, " times")
-    due = func.greatest(func.now() + delay * SECOND, JOB.c.available_at)  # an extension may have stored a retry
+    due = func.greatest(func.now() + delay * SECOND, JOB.c.available_at)  # an extension may have stored a later time
     return {
         "state": case((poisoned, entering(Event.DEAD)), else_=entering(Event.REQUEUED)),
         "requeues": case((poisoned, JOB.c.requeues), else_=func.least(JOB.c.requeues, MAX_INTEGER - 1) + 1),

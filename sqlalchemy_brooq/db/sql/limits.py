@@ -5,8 +5,8 @@ jobs, so it must be a later statement than the lock: a statement takes its snaps
 miss a claim that commits in between.
 
 The selections share these parameters: ``topic_name``, ``want``, ``global_limit`` (or NULL), ``key_limit``, and the
-array ``skip`` with the IDs of jobs not to select. Those by key also have ``key_burst`` and ``key_interval``, the size
-of a key's token bucket and the seconds between its tokens, or NULL.
+array ``skip`` with the IDs of jobs not to select. Selections by key also take ``key_burst`` and ``key_interval``: the
+size of a key's token bucket and the seconds between its tokens, or NULL.
 """
 
 from __future__ import annotations
@@ -56,15 +56,19 @@ from sqlalchemy_brooq.models import JOB, LIMIT, PAUSE
 from sqlalchemy_brooq.states import CLAIMABLE, PRIORITIES, TERMINAL, Event, JobState
 
 _IDLE_TIMEOUT: Final = "2s"
-"""How long a frozen worker keeps the lock of a topic."""
+"""How long a frozen worker can keep a topic locked, before the server ends its idle transaction."""
 
 _RECENT: Final = literal_column("interval '3 seconds'", Interval())
-"""How long a job that has ended counts towards the status of its topic. It exceeds the time between two checks."""
+"""How long a finished job counts as "just ended" in `topic_statuses`. It exceeds the time between two such queries."""
 _MAX_ENDED: Final = 5_000
+"""How many recently finished jobs, of all topics, `topic_statuses` reads."""
 _MAX_NEWEST: Final = 20
-"""How many of the ended jobs, and of a topic's newest ready jobs at each priority, count towards the statuses."""
+"""How many of a topic's newest ready jobs `topic_statuses` reads at each priority."""
 _MAX_SAMPLE: Final = literal_column("500", Integer())
-"""Below this number of ready jobs, reading them all is cheaper than finding their keys among the scheduled jobs."""
+"""If a topic has fewer ready jobs than this, `keyed_groups` reads them all to find their keys.
+
+That is cheaper than walking the index of keys, which also contains the scheduled jobs.
+"""
 
 _TOPIC: Final = bindparam("topic_name", type_=Text())
 _WANT: Final = bindparam("want", type_=Integer())
@@ -83,7 +87,7 @@ _IS_LISTED: Final = JOB.c.id == any_(bindparam("ids", type_=UUID_ARRAY))
 
 _RUNNING_KEYS: Final = select(key_group(JOB.c.concurrency_key)).where(leased(), JOB.c.topic == _TOPIC).scalar_subquery()
 _RUNNING: Final = select(select(func.array(_RUNNING_KEYS)).cte("running").prefix_with("MATERIALIZED")).scalar_subquery()
-"""An array with the key of each running job. Expired leases count until they are reaped."""
+"""An array with the key hash of each running job of the topic. A job whose lease has expired counts until requeued."""
 
 
 def pause_topic(topic: str, by: str | None = None, reason: str | None = None) -> Executable:
@@ -100,7 +104,8 @@ def resume_topic(topic: str) -> Executable:
 def topic_statuses() -> AnySelect:
     """Select the status of each topic in ``limited_topic`` that has a ready job and is not paused or held.
 
-    A status changes whenever another job of the topic may be able to start. Its columns are:
+    A status is a cheap fingerprint: it changes whenever another job of the topic may be able to start, so a worker can
+    skip the expensive claim while it stays the same. Its columns are:
 
     - ``topic``;
     - ``running``: the number of running jobs;
@@ -137,9 +142,10 @@ def topic_statuses() -> AnySelect:
 
 
 def lock_topic() -> Executable:
-    """Lock the row of ``topic_name`` without waiting; returns its ``spent_until``, and ``now``, in Unix seconds.
+    """Lock the ``brooq_limit`` row of ``topic_name`` without waiting; returns (spent_until, now) in Unix seconds.
 
-    ``spent_until`` is NULL if another worker has the lock, or if the row was missing and is only now created.
+    ``spent_until`` is the state of the topic's `TokenBucket`. It is NULL if the lock was not taken: another worker has
+    it, or the row was missing and is only now created. The statement also applies `configure_transaction`.
     """
     is_topic = LIMIT.c.topic == _TOPIC
     # ON CONFLICT alone would wait for a worker that has updated the row.
@@ -153,13 +159,16 @@ def lock_topic() -> Executable:
 
 
 def spend_tokens() -> Executable:
-    """Set the ``spent_until`` of ``topic_name`` to ``until``, in Unix seconds."""
+    """Store the state of the token bucket of ``topic_name``: set ``spent_until`` to ``until``, in Unix seconds."""
     until = func.to_timestamp(bindparam("until", type_=Double))
     return update(LIMIT).where(LIMIT.c.topic == _TOPIC).values(spent_until=until)
 
 
 def next_jobs() -> AnySelect:
-    """Select and lock the IDs of as many jobs from ``min_priority`` up as may start, regardless of their keys."""
+    """Select and lock the IDs of the next ready jobs of a topic that has no limits per key.
+
+    It takes as many as ``want`` and ``global_limit`` allow, and only jobs of ``min_priority`` or higher.
+    """
     jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, _NOT_SKIPPED)
     jobs = _by_priority(jobs.with_for_update(skip_locked=True, key_share=True), _topic_slots())
     return jobs.where(_LEVEL.c.priority >= bindparam("min_priority", PRIORITIES[0], type_=Integer))
@@ -167,18 +176,18 @@ def next_jobs() -> AnySelect:
 
 @cache
 def keyed_groups(*, fifo: bool) -> AnySelect:
-    """Select the jobs that may start, grouped by priority and key, up to ``max_groups`` groups.
+    """Select a topic's jobs that may start, grouped by priority and concurrency key, up to ``max_groups`` groups.
 
     A group has the columns ``priority``, ``key`` and ``ids``; ``key_slots`` and ``topic_slots``, the number of jobs
     that the key and the topic may start; ``free_at``, since when the key has a token and no hold, if that is known; and
-    ``is_last``: the search gave up here, after ``max_keys`` keys.
+    ``is_last``, true if the search stopped at this key because it had visited ``max_keys`` keys.
 
     Each row also has ``now`` and ``next_free_at``, when the next blocked key is free. If there is no group, one row has
     only these two. Times are Unix seconds.
 
     The arrays ``range_priority``, ``range_after`` and ``range_until`` are the ranges of keys to search, in order. The
     search skips from key to key in the index, so a key costs the same however many jobs it has. That index also has
-    the scheduled jobs. So if few jobs are ready, the keys are taken from these instead.
+    the scheduled jobs, so if fewer than `_MAX_SAMPLE` jobs are ready, the keys are taken from the ready jobs instead.
     """
     range_ = unnest_params("range", {"priority": INTEGER_ARRAY, "after": HASH_ARRAY, "until": HASH_ARRAY})
     can_start = and_(JOB.c.priority == range_.c.priority, _IS_DUE)
@@ -221,7 +230,7 @@ def find_unkeyed(*, fifo: bool) -> AnySelect:
     It may read the topic's whole backlog. An index for it would slow down all jobs that use no key.
     """
     jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, JOB.c.concurrency_key.is_(None))
-    if fifo:  # a running job returns to its place if it fails
+    if fifo:  # include running jobs, because a job that fails keeps its place in the order
         has_ready = _by_priority(jobs, _ONE).correlate(None).scalar_subquery().is_not(None)
         jobs = jobs.add_columns(JOB.c.created_at).where(not_expired())
         line = jobs.where(leaving(Event.CLAIMED)).union_all(jobs.where(leased())).subquery("line")
@@ -233,7 +242,10 @@ def find_unkeyed(*, fifo: bool) -> AnySelect:
 
 @cache
 def unkeyed_groups(*, fifo: bool) -> AnySelect:
-    """Like `keyed_groups`, with a group for each job that may start among the ``ids`` from `find_unkeyed`."""
+    """Select the groups of `keyed_groups` for the jobs without a key: one group for each job that may start.
+
+    The candidates are passed in the array ``ids``, which comes from `find_unkeyed`.
+    """
     free_at = key_free_at(_TOPIC, NO_KEY, applies_to_key()).scalar_subquery()
     jobs = select(JOB.c.id, JOB.c.priority).where(_IS_LISTED, _WAITING).limit(_key_slots(NO_KEY, free_at))
     jobs = _first_in_line(jobs, _IS_DUE) if fifo else jobs.where(_IS_DUE, _NOT_SKIPPED).order_by(*execution_order(JOB))
@@ -242,7 +254,10 @@ def unkeyed_groups(*, fifo: bool) -> AnySelect:
 
 
 def fifo_head(topic: str, key: str | None) -> AnySelect:
-    """Select, for display, the ID of a key's running job, or else that of its first waiting job, or NULL."""
+    """Select, for display, the ID of the job that is first in a key's FIFO order, or NULL.
+
+    This is the key's running job, or else its oldest waiting job.
+    """
     has_key = JOB.c.concurrency_key.is_(None) if key is None else func.hashtextextended(key, _ZERO) == _KEY
     jobs = select(JOB.c.id).where(JOB.c.topic == _TOPIC, has_key).order_by(JOB.c.created_at, JOB.c.id).limit(_ONE)
     waiting = jobs.where(leaving(Event.CLAIMED) if key is None else _IN_KEY_ORDER, not_expired())
@@ -253,11 +268,11 @@ def fifo_head(topic: str, key: str | None) -> AnySelect:
 def claim_selected(*, by_key: bool = False) -> Executable:
     """Claim the jobs ``ids``, unless they are locked, held or have changed; returns (id, claimed_at).
 
-    The payloads are left to `read_claimed`. If they filled the socket of a frozen worker, no timeout would release the
-    topic's lock. Other parameters: ``topic_name``, ``worker`` and ``lease``.
+    `read_claimed` reads the payloads afterwards. If this statement returned them and they filled the socket of a frozen
+    worker, no timeout would release the topic's lock. Other parameters: ``topic_name``, ``worker`` and ``lease``.
 
     Args:
-        by_key: Whether holds on keys apply. One may have been committed since the jobs were selected.
+        by_key: Whether to check for holds on keys again. A hold may have been committed since the jobs were selected.
     """
     jobs = select(JOB.c.id).where(_IS_LISTED, _WAITING, _IS_DUE, not_paused_or_held(_TOPIC))
     if by_key:
@@ -267,21 +282,24 @@ def claim_selected(*, by_key: bool = False) -> Executable:
 
 
 def read_claimed() -> AnySelect:
-    """Select the `CLAIMED` columns of the claims that still hold their jobs. Parameters: as for `claim_statuses`."""
+    """Select the `CLAIMED` columns of the claims that still own their jobs. Parameters: as for `claim_statuses`."""
     claim = unnest_params("claim", CLAIM_KEY)
     job = select(*CLAIMED).where(owned(claim.c.id, WORKER, claim.c.claimed_at)).limit(_ONE).lateral("claimed")
     return select(job).join_from(claim, job, true()).order_by(*execution_order(job))
 
 
 def _by_priority(jobs: AnySelect, limit: ColumnElement[int]) -> AnySelect:
-    """Select the first *limit* ready *jobs* of a topic."""
+    """Select the first *limit* ready jobs among *jobs*, highest priority first, with one index scan per priority."""
     ready = jobs.where(is_ready(_LEVEL.c.priority)).correlate_except(JOB)
     oldest = ready.order_by(JOB.c.available_at, JOB.c.id).limit(limit).lateral("oldest")
     return select(oldest).join_from(_LEVEL, oldest, true()).limit(limit)
 
 
 def _first_in_line(jobs: AnySelect, is_due: ColumnElement[bool]) -> AnySelect:
-    """Select the first of *jobs* in enqueue order, if it can start. *jobs* has a LIMIT of 1 or 0."""
+    """Select the oldest of a key's *jobs* if it can start, and otherwise nothing: with ``fifo``, none may overtake it.
+
+    *jobs* must already have a LIMIT of 1, or of 0 if the key has no free slot.
+    """
     line = jobs.where(not_expired()).order_by(JOB.c.created_at, JOB.c.id)
     *columns, can_start = line.add_columns(and_(is_due, _NOT_SKIPPED).label("can_start")).lateral("first").c
     return select(*columns).where(can_start)
@@ -311,7 +329,10 @@ def _key_slots(key: ColumnElement[int], free_at: ColumnElement[Any]) -> ColumnEl
 
 
 def _remaining(limit: str, running: ColumnElement[Any]) -> ColumnElement[int]:
-    """Return how many of the wanted jobs the parameter *limit* allows. If it is NULL, no leases are counted."""
+    """Return how many more jobs may start: the parameter named *limit* less the length of *running*, at most ``want``.
+
+    If that parameter is NULL, the result is ``want``, and the server does not read the running jobs.
+    """
     maximum = bindparam(limit, type_=Integer)
     remaining = func.greatest(func.least(_WANT, maximum - func.cardinality(running)), _ZERO)
     return case((maximum.is_(None), _WANT), else_=remaining)

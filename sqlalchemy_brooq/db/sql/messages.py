@@ -1,4 +1,8 @@
-"""Statements that send and receive messages, and wake the jobs that wait for them. See `worker.services.messages`."""
+"""Statements that send and receive messages, and wake the jobs that wait for them. See `worker.services.messages`.
+
+A row of ``brooq_message`` is either a message or, with ``timed_out``, the record that the wait for it has timed out.
+The *predecessors* of a replay are the earlier jobs that it continues, and whose messages it inherits.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ from sqlalchemy_brooq.states import TERMINAL, UNSUCCESSFUL, JobState
 _NAME: Final = bindparam("message", type_=Text)
 _PREDECESSORS: Final = bindparam("predecessors", type_=UUID_ARRAY)
 _TOMBSTONE: Final = literal_column("""'"replayed"'::jsonb""", JSONB)
-"""The value of the timeouts that `close_predecessors` inserts. The job has never seen them, so they are not shown."""
+"""The value of the placeholder timeouts that `close_predecessors` inserts. No wait timed out, so they are not shown."""
 _KEY: Final = MESSAGE.c.job_id, MESSAGE.c.name
 _DUE_ORDER: Final = MESSAGE.c.name, MESSAGE.c.job_id
 _GIVEN: Final = select(unnest_params("message", {"job_id": UUID_ARRAY, "name": TEXT_ARRAY})).cte("given")
@@ -77,7 +81,8 @@ def send() -> AnySelect:
 def close_predecessors() -> Executable:
     """Keep the jobs in the array ``predecessors`` from getting the message ``message`` in the future.
 
-    This waits for the open transactions that have sent it to one of them. Afterwards, `inherited_messages` is final.
+    It inserts a placeholder timeout for each job that lacks the message. The insert waits for open transactions that
+    have sent the message to one of these jobs, so afterwards the result of `inherited_messages` for it is final.
     """
     job_id = func.unnest(_PREDECESSORS).column_valued("id")
     existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == job_id, MESSAGE.c.name == _NAME)
@@ -122,7 +127,7 @@ def inherited_messages() -> AnySelect:
 
 
 def adopt_inherited() -> Executable:
-    """Give the job ``job_id`` those of the `inherited_messages` that it lacks, and return their names."""
+    """Copy to the replay ``job_id`` the messages of its ``predecessors`` that it does not have; returns their names."""
     own = select(MESSAGE.c.name).where(MESSAGE.c.job_id == JOB_ID).correlate(None)
     rows = inherited_messages().add_columns(cast(JOB_ID, Uuid)).where(MESSAGE.c.name.not_in(own))
     rows = rows.order_by(MESSAGE.c.name.collate("C"))  # the resolver's order, to avoid a deadlock
@@ -157,15 +162,15 @@ def save_timeout() -> Executable:
 
 
 def has_due_messages() -> ColumnElement[bool]:
-    """Return whether `lock_due` has something to find."""
+    """Return whether the resolver has a message to deliver, that is, whether `lock_due` would find a row."""
     return _due().with_only_columns(MESSAGE.c.name).limit(literal_column("1")).scalar_subquery().is_not(None)
 
 
 @cache
 def lock_due() -> Executable:
-    """Lock up to ``chunk_size`` due messages after ``after_name`` and ``after_id``; returns (job_id, name, is_late).
+    """Lock up to ``chunk_size`` messages that the resolver has yet to deliver; returns (job_id, name, is_late).
 
-    A message is late if its job has become dead or canceled.
+    It starts after the cursor (``after_name``, ``after_id``). A message is late if its job has become dead or canceled.
     """
     after = tuple_(bindparam("after_name", type_=Text), bindparam("after_id", type_=Uuid))
     following = _due().where(tuple_(*_DUE_ORDER) > after).limit(bindparam("chunk_size", type_=Integer))
@@ -175,7 +180,7 @@ def lock_due() -> Executable:
 
 @cache
 def forward() -> Executable:
-    """Give the job ``copy_id`` the message ``message`` of the job ``job_id``; returns a row if it was new."""
+    """Copy the message ``message`` from the job ``job_id`` to its replay ``copy_id``; returns a row if it was new."""
     copy_id = bindparam("copy_id", type_=Uuid)
     # ON CONFLICT alone would wait for a resolver that has updated the existing message.
     existing = select(MESSAGE.c.name).where(MESSAGE.c.job_id == copy_id, MESSAGE.c.name == _NAME).correlate(None)
@@ -200,7 +205,11 @@ def wake_receivers() -> Executable:
 
 @cache
 def mark_resolved() -> Executable:
-    """Mark those of the messages of `wake_receivers` that their job will find without further help."""
+    """Set ``resolved`` on the given messages, which removes them from the resolver's work list.
+
+    A message stays in the list if its job is still suspended for it, or is running and `_may_suspend`. Parameters: as
+    for `wake_receivers`.
+    """
     job = JOB.alias("receiver")
     is_suspended = select(_is_suspended_for(job, MESSAGE.c.name)).where(job.c.id == MESSAGE.c.job_id).scalar_subquery()
     is_given = among(tuple_(*_KEY), select(_GIVEN))
@@ -213,7 +222,10 @@ def _due() -> AnySelect:
 
 
 def _may_suspend() -> ColumnElement[bool]:
-    """Match the messages whose job is running, and may have looked for them too early."""
+    """Match the messages whose job is running and has recorded a wait for them.
+
+    The attempt may have looked for the message before it arrived, and be about to suspend the job.
+    """
     wait = select(WAIT.c.name).where(WAIT.c.job_id == MESSAGE.c.job_id, WAIT.c.name == MESSAGE.c.name)
     is_running = job_column("state", MESSAGE.c.job_id) == state_literal(JobState.PROCESSING)
     return and_(is_running, wait.scalar_subquery().is_not(None))

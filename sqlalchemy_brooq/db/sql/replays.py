@@ -1,7 +1,8 @@
-"""Statements that replay jobs, and find their copies.
+"""Statements that replay jobs, and find their copies. A *copy* is the new job that replays an original.
 
-A copy is found by its idempotency key. A copy that *continues* its original gets that job's steps and messages, and
-lists its *predecessors* in ``meta``: the original, preceded by those of the original.
+A copy is found by its idempotency key, which contains the original's ID. The copy of a dead or canceled job *continues*
+it, unless it is restarted: the copy gets the original's steps and messages, and lists its *predecessors* in ``meta``.
+For example, if C continues B, which continues A, then the predecessors of C are [A, B].
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def has_replay() -> ColumnElement[bool]:
 def replay_chunk() -> Executable:
     """Insert the `COPIES` of finished jobs, with their parents, steps and messages; returns (id, topic, waits_for).
 
-    Jobs are skipped if they have a replay, a cleared payload or a failed parent, or if an unfinished job holds their
+    Jobs are skipped if they have a replay, a cleared payload or a failed parent, or if an unfinished job has their
     unique key. The payload is copied on the server, because decoding it in Python could change a number. The other
     parameters are ``by``, ``reason``, and the array ``restart_id`` of the jobs whose copies start over.
     """
@@ -111,7 +112,7 @@ def predecessors() -> ColumnElement[Any]:
 
 @cache
 def find_copy() -> AnySelect:
-    """Select (has_ended, copy_id, meta) of the job ``job_id``. ``meta`` is JSON text."""
+    """Select (has_ended, copy_id, meta) of the job ``job_id``. ``copy_id`` is its replay, and ``meta`` is JSON text."""
     copy_id = select(REPLAY.c.id).where(IS_REPLAY).correlate(JOB).scalar_subquery()
     has_ended = in_states(TERMINAL)
     columns = has_ended.label("has_ended"), case((has_ended, copy_id)).label("copy_id")
@@ -122,8 +123,8 @@ def find_copy() -> AnySelect:
 def find_copy_of_deleted() -> AnySelect:
     """Select the ID of any job that replays or continues the job ``job_id``, which may no longer exist.
 
-    No index leads from a deleted job to its later copies. This reads all replays, whose keys are one range of the
-    index in each topic.
+    The topic of a deleted job is unknown, and ``meta`` has no index. So this reads all replays, whose idempotency keys
+    form one range of ``job_idempotency`` in each topic.
     """
     job_id = cast(JOB_ID, Text)
     topics = select(distinct_topics(JOB.c.idempotency_key.is_not(None)))
@@ -133,9 +134,10 @@ def find_copy_of_deleted() -> AnySelect:
 
 
 def _start_of_copy() -> ColumnElement[Any]:
-    """Return when a copy is ready: at once, unless the original was canceled while it waited for a time in the future.
+    """Return the ``available_at`` of a copy: now, or the original's time if it was canceled while scheduled for later.
 
-    A wait for parents or for a message is not such a time, and neither is the delay of a run that the copy starts over.
+    The original's time is not kept if it was waiting for parents or a message. Nor is it kept if the original had
+    already run and the copy starts over, because the delay then came from that run, as with a retry or a sleep.
     """
     was_delayed = in_states({JobState.CANCELED}), JOB.c.waits_for.is_(None), JOB.c.receiving.is_(None)
     keeps_time = and_(*was_delayed, JOB.c.claimed_at.is_(None) | _IS_NOT_RESTARTED)
@@ -149,10 +151,10 @@ def _predecessors_of_copy() -> ColumnElement[Any]:
 
 
 def _with_copied_progress(new_jobs: AnySelect) -> Executable:
-    """Make *new_jobs*, which inserts `COPIES`, also copy the steps and messages for each one that ``continues``.
+    """Make *new_jobs*, which inserts `COPIES`, also copy the steps and messages for each copy that ``continues``.
 
-    With two statements in autocommit mode, a worker could claim a copy before it has these, and start over. Waits are
-    not copied, so each one that has neither a message nor a timeout starts again.
+    With two statements in autocommit mode, a worker could claim a copy before it has its steps, and start over. Rows of
+    ``brooq_wait`` are not copied, so a wait that has neither a message nor a timeout starts again with a new deadline.
     """
     new = new_jobs.selected_columns
     is_continuing = among(COPIES.c.id, select(new.id).where(new.continues))
@@ -171,10 +173,11 @@ def _with_copied_progress(new_jobs: AnySelect) -> Executable:
 
 
 def _is_repeated(table: Table, is_failure: ColumnElement[bool]) -> ColumnElement[bool]:
-    """Match the failed steps or timed-out waits that a replay tries again: see `ENDED_BY_STEP` and `HANDLED`.
+    """Match the failed steps or timed-out waits that a replay tries again, and whose rows are therefore not copied.
 
-    Version 0.3.0 wrote neither key. Its failures count as handled if a step was stored after them, and a timeout
-    has ended its job if that is the job's last error.
+    These are the failures that the task did not handle (`HANDLED`), in a job that a failure has ended
+    (`ENDED_BY_STEP`). Version 0.3.0 wrote neither key. Its failures count as handled if a step was stored after them,
+    and a timeout counts as having ended its job if the job's ``last_error`` contains "TimeoutError".
     """
     handled = func.jsonb_extract_path(table.c.value, HANDLED, type_=JSONB)
     later = STEP.alias("later")

@@ -29,7 +29,7 @@ from sqlalchemy_brooq.util.uuid7 import MIN_ID
 START_CURSOR: Final[Mapping[str, Any]] = {"after_at": datetime.min.replace(tzinfo=UTC), "after_id": MIN_ID}
 """The cursor parameters of the first chunk."""
 OWNED_TABLES: Final = (DEPENDENCY, STEP, MESSAGE, WAIT)
-"""The tables whose rows belong to the job ``job_id``."""
+"""The tables whose rows belong to a job through their column ``job_id``, and are deleted with that job."""
 _CHUNK_SIZE: Final = bindparam("chunk_size", type_=Integer)
 _FINISHED_AT: Final = clamp_timestamp(JOB.c.updated_at).label("updated_at")
 _UUID_PATTERN: Final = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
@@ -60,7 +60,8 @@ def candidates_among_children(states: Iterable[JobState]) -> AnySelect:
 def purge() -> Executable:
     """Delete the locked `candidates` in the array ``job_id``; returns (id, topic, state) of each.
 
-    It checks for children again, because one may have been committed between that query's snapshot and its lock.
+    It checks `is_needed` again, because a new child may have been committed after `candidates` took its snapshot and
+    before it locked the job.
     """
     return delete_jobs(IN_CHUNK, ~is_needed())
 
@@ -74,9 +75,9 @@ def delete_jobs(*conditions: ColumnElement[bool]) -> Executable:
 
 @cache
 def sweep(table: Table) -> Executable:
-    """Delete the orphans among the ``chunk_size`` rows of *table* that follow ``after_id``.
+    """Delete rows of *table* whose job no longer exists, among the next ``chunk_size`` rows after the job ``after_id``.
 
-    Returns the last ``job_id``, or no row if the table ended before.
+    Returns the last ``job_id`` that was examined, or no row if the end of the table was reached.
     """
     following = select(table.c.job_id).where(table.c.job_id > bindparam("after_id", type_=Uuid))
     page = following.order_by(table.c.job_id).limit(_CHUNK_SIZE).cte("page")
@@ -99,7 +100,10 @@ def _due(states: Iterable[JobState]) -> ColumnElement[bool]:
 
 
 def _has_no_original() -> ColumnElement[bool]:
-    """Match jobs that are not the replay of an existing job. Deleting such a replay would allow a second one."""
+    """Match the jobs that are not the replay of a job that still exists.
+
+    A replay is the only record that its original was replayed, so deleting it first would allow a second replay.
+    """
     replayed = func.jsonb_extract_path_text(JOB.c.meta, "replays")
     # Plain SQL can write anything to meta, and a failed cast would stop retention for all jobs.
     return job_column("id", case((replayed.regexp_match(_UUID_PATTERN), replayed.cast(Uuid)))).is_(None)

@@ -25,7 +25,8 @@ _IS_EDITED: Final = and_(
     _C.planned_paused.is_not(None),
     or_(*(_C[name].is_distinct_from(_C[f"planned_{name}"]) for name in TIMING)),
 )
-# Plain SQL can write intervals, timestamps and JSON that the driver cannot decode, which would fail a whole batch.
+"""Matches schedules whose timing was changed after their next tick was planned, so it differs from ``planned_*``."""
+# Plain SQL can write intervals, timestamps and JSON that the driver cannot decode, which would fail a whole chunk.
 _DEFINITION: Final[tuple[ColumnElement[Any], ...]] = (
     *_C["name", "topic", "cron", "timezone", "priority", "missed", "overlap", "paused", "last_job_id", "last_error"],
     *(cast(func.extract("epoch", _C[name]), Float).label(f"{name}_seconds") for name in ("every", "catch_up")),
@@ -41,7 +42,11 @@ def _as_text(*names: str) -> list[ColumnElement[str]]:
 
 
 def lock_all() -> AnySelect:
-    """Lock the schedules that are not locked. ``since`` is the time after which their ticks have yet to be fired."""
+    """Select and lock all schedules, skipping those that another transaction has locked.
+
+    The column ``since`` is the time after which ticks have yet to be fired. It is ``fired_until`` or, for a schedule
+    whose timing was edited, not before now.
+    """
     since = case((_IS_EDITED, func.greatest(_C.fired_until, func.now())), else_=_C.fired_until)
     rows = select(*_DEFINITION, *_as_text("payload", "headers", "job_options"), clamp_timestamp(since).label("since"))
     return rows.add_columns(_C.earlier_job_ids, _C.on_failure).with_for_update(skip_locked=True, key_share=True)
@@ -54,27 +59,38 @@ def lock_named() -> AnySelect:
 
 @cache
 def lock_due(limit: int | None, within: timedelta = timedelta(0)) -> AnySelect:
-    """Like `lock_all` for the schedules that are due. Parameter: ``names``, the declared ones to include."""
+    """Like `lock_all`, for up to *limit* schedules that are due now or *within* that time, earliest first.
+
+    A schedule that is declared in code is only included if its name is in the array parameter ``names``.
+    """
     rows = lock_all().where(_C.due_at <= func.statement_timestamp() + within, _C.declared_at.is_(None) | _IS_NAMED)
     return rows.order_by(_C.due_at).limit(limit)
 
 
 @cache
 def next_due(within: timedelta) -> AnySelect:
-    """Select (due_at, now) for the first row of `lock_due`. Locking keeps a locked row from hiding the next one."""
+    """Select (due_at, now) for the schedule that is due next, if that is *within* the given time.
+
+    It locks the row as `lock_due` does, in order to skip a schedule that another transaction has locked. That schedule
+    would otherwise hide the one after it.
+    """
     return lock_due(1, within).with_only_columns(clamp_timestamp(_C.due_at), func.statement_timestamp())
 
 
 @cache
 def unfinished_jobs() -> AnySelect:
-    """Select the ``ids`` whose jobs have not finished."""
+    """Select those IDs in the array parameter ``ids`` whose jobs have not finished."""
     is_given = JOB.c.id == any_(bindparam("ids", type_=common.UUID_ARRAY))
     return select(JOB.c.id).where(is_given, ~common.in_states(TERMINAL))
 
 
 @cache
 def advance() -> Executable:
-    """Record the progress of locked schedules. Parameters: ``names``, and an array ``new_*`` for each column."""
+    """Record up to when the locked schedules have fired, and when they fire next.
+
+    Parameters: ``names``, and an array ``new_<column>`` for ``name``, ``fired_until``, ``next_at``, ``last_job_id`` and
+    ``last_error``.
+    """
     times = dict.fromkeys(("fired_until", "next_at"), common.TIMESTAMP_ARRAY)
     new = unnest_params("new", {"name": Text(), "last_job_id": Uuid(), "last_error": Text(), **times})
     values = {name: column for name, column in new.c.items() if name != "name"}
@@ -112,10 +128,11 @@ def insert_declared() -> Executable:
 
 @cache
 def renew_declared() -> Executable:
-    """Write declarations to their unlocked rows, except for ``paused``; returns the names. Also takes ``names``.
+    """Update the rows of the schedules that this worker declares in code, except for ``paused``; returns their names.
 
-    ``declarations`` lists the fingerprints that a row has had, newest first. A new one replaces the current one at
-    once. An earlier one must wait until the current one is no longer renewed, so an old worker cannot undo a deploy.
+    Locked rows are skipped. The column ``declarations`` lists the fingerprints of the definitions that a row has had,
+    newest first. A definition that is not in the list replaces the current one at once. A definition that was replaced
+    must wait until no worker renews the current one, so that an old worker cannot undo a deploy. Also takes ``names``.
     """
     values, fingerprint = _declared_values()
     name, _ = values.pop("name"), values.pop("paused")

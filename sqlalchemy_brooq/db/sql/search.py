@@ -1,6 +1,6 @@
 """Conditions that find jobs by one piece of text: an ID, a key, a value in the payload or a part of the error.
 
-Only a full ID has an index. An index for the others would slow down every job, for the sake of an occasional search.
+Only the search by full ID uses an index. More indexes would slow down every job, for the sake of an occasional search.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def match_id(text: str) -> ColumnElement[bool] | None:
 
 
 def match_column(name: str, text: str) -> ColumnElement[bool]:
-    """Match jobs for which one of the `TEXT_COLUMNS` has *text*: a key as a whole, and the error anywhere."""
+    """Match the jobs whose column *name* has *text*: a key must equal it, and ``last_error`` contain it in any case."""
     return JOB.c[name] == text if name in KEY_COLUMNS else JOB.c[name].icontains(text, autoescape=True)
 
 
@@ -73,7 +73,10 @@ def match_any(alternatives: Iterable[Conditions]) -> ColumnElement[bool]:
 
 @lru_cache(maxsize=8)
 def _path_around(skipped: frozenset[str]) -> str:
-    """Return a JSON path that descends level by level, because ``.**`` cannot leave out a field."""
+    """Return a JSON path that searches a payload for a value at any depth, except in the fields named in *skipped*.
+
+    It descends level by level, because the wildcard ``.**`` cannot leave out a field.
+    """
     pattern = json.dumps("|".join(map(_key_pattern, sorted(skipped))), ensure_ascii=False)
     fields = f'@ ? (@.type() == "object").keyvalue() ? (!(@.key like_regex {pattern})).value'
     # In lax mode, each step also looks into an array.
@@ -84,8 +87,11 @@ def _path_around(skipped: frozenset[str]) -> str:
 
 
 def _key_pattern(name: str) -> str:
-    """Return a regular expression for at least the keys that a mask for *name* hides, whatever the server's locale."""
+    """Return a regular expression for the JSON keys that the mask *name* hides, ignoring case in any server locale.
+
+    It may match more keys than the mask does, but never fewer.
+    """
     letters = (f"[{char}{char.upper()}]" if char.isascii() and char.isalpha() else re.escape(char) for char in name)
-    # Any key with a character such as Ä or ß matches if that could be a part of the name.
+    # Also match every key that has a non-ASCII character, such as Ä or ß, whose casefolded form occurs in the name.
     variants = (char for char in map(chr, _CASED_CODE_POINTS) if char != char.casefold() and char.casefold() in name)
     return "|".join([rf"(^|\.){''.join(letters)}$", *(rf"\U{ord(char):08x}" for char in variants)])

@@ -42,9 +42,9 @@ FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
 MAX_SAMPLE_LENGTH: Final = 500
 _SLICES_PER_BUCKET: Final = 7
-"""A prime, so that the slices do not keep time with a schedule."""
+"""How many slices of each time bucket an estimate samples. It is a prime, so slices do not align with a schedule."""
 _ID_MARGIN: Final = timedelta(minutes=1)
-"""How much older than its row an ID may be. The application generates it, by its own clock."""
+"""How much earlier than ``created_at`` the timestamp in a job's ID may be. IDs come from the application's clock."""
 _FAILURE_STATES: Final = (JobState.FAILED, JobState.DEAD)
 
 
@@ -57,7 +57,7 @@ def waiting(topics: Collection[str] = ()) -> AnySelect:
 
 
 def count_scheduled_by_kind() -> tuple[ColumnElement[int], ColumnElement[int]]:
-    """Return extra columns for `waiting`: how many of the scheduled jobs are failed, and wait for a message."""
+    """Return two more columns for `waiting`, which count the scheduled jobs that wait for a retry and for a message."""
     is_failed = in_states({JobState.FAILED}), JOB.c.available_at > func.now()
     return (
         func.count().filter(*is_failed).label("failed_scheduled"),
@@ -66,7 +66,7 @@ def count_scheduled_by_kind() -> tuple[ColumnElement[int], ColumnElement[int]]:
 
 
 def volume(limit: int) -> AnySelect:
-    """Count up to *limit* jobs each that are waiting, finished in the last hour, and finished in the last day."""
+    """Select three counts, each capped at *limit*: waiting jobs, and jobs finished in the last hour and day."""
 
     def count(jobs: AnySelect) -> ColumnElement[int]:
         return select(func.count()).select_from(jobs.limit(limit).subquery()).scalar_subquery()
@@ -120,7 +120,7 @@ def terminal_counts() -> AnySelect:
 
 
 def ready_ages() -> AnySelect:
-    """Select the age of each topic's oldest ready job: (topic, seconds), with NULL if all its jobs are scheduled.
+    """Select how long each topic's oldest ready job has been ready: (topic, seconds), NULL if no waiting job is due.
 
     This takes one index lookup per topic and priority, however many jobs there are.
     """
@@ -186,7 +186,8 @@ def failure_groups(
     """Group up to *max_jobs* failed jobs, and the jobs *dead_ids*, by topic and `error_group`.
 
     The columns are (topic, error_type, failed, dead, replayed, error_group, sample, latest, as_of, first, last). The
-    last two are the extremes of the errors in sort order. The groups with the most jobs that have no replay come first.
+    last two are the group's first and last error in sort order, whose common prefix is that of all its errors.
+    The groups with the most jobs that have no replay come first.
     Unless *by_message*, the jobs are grouped by their exception type instead.
     """
     jobs = select(*JOB.c["topic", "state", "updated_at", "last_error"], error_type().label("error_type"))
@@ -308,11 +309,15 @@ def _by_state(condition: ColumnElement[bool], state: ColumnElement[str] = JOB.c.
 
 
 def _has_id_since(start: datetime) -> ColumnElement[bool]:
-    """Match the recent jobs by the time with which their IDs begin, because ``created_at`` has no index."""
+    """Match the jobs whose ID was generated after *start*, less `_ID_MARGIN`.
+
+    A UUIDv7 begins with its timestamp, so the primary key serves this condition. ``created_at`` has no index.
+    """
     return JOB.c.id >= UUID(int=int((start - _ID_MARGIN).timestamp() * 1000) << 80)
 
 
 def _first_id_at(unix_time: ColumnElement[float]) -> ColumnElement[UUID]:
+    """Return the lowest UUIDv7 that can be generated at *unix_time*."""
     milliseconds = func.lpad(func.to_hex(cast(unix_time * 1000, BigInteger)), 12, "0")
     return cast(func.rpad(milliseconds, 32, "0"), Uuid)
 
@@ -326,10 +331,13 @@ def _estimate_by_bucket(
     buckets: int,
     sample_size: int,
 ) -> AnySelect:
-    """Estimate the number of *jobs* by their columns and bucket. *value_at* converts a Unix time for *indexed*.
+    """Estimate how many *jobs* each time bucket has, grouped by the columns that *jobs* selects.
 
-    Each bucket is cut into slices. The index alone tells how many jobs a slice has, and its latest jobs tell of which
-    kinds they are. Unlike with a sample of pages or of times, a burst is neither missed nor multiplied.
+    Each bucket is cut into slices. The jobs of a slice are counted exactly, from an index alone. Only its latest jobs
+    are read, and their topics and states are scaled up to that count. A sample of random pages or times would instead
+    miss or exaggerate a spike.
+
+    *indexed* is the column whose index orders the jobs by time, and *value_at* converts a Unix time to its type.
     """
     slices = buckets * _SLICES_PER_BUCKET
     numbers = select(func.generate_series(0, slices - 1).label("number")).subquery()

@@ -1,4 +1,4 @@
-"""Statements for ``brooq_step``, which holds what a job has done so far.
+"""Statements for ``brooq_step``, which stores what a job has done so far.
 
 ======================== ===================================== ===========
 row                      name                                  is progress
@@ -10,8 +10,8 @@ a sleep                  the sleep's name                      no
 a step's final failure   `ERROR_PREFIX` and the step's name    yes
 ======================== ===================================== ===========
 
-Progress commits together with `renewed_attempts`. A replay that continues gets a copy of the rows, except for
-the failures that it repeats; see `HANDLED`.
+A row that is progress resets the job's attempts in the same transaction (`renewed_attempts`). A replay that continues
+a job gets a copy of the rows, except for the failures that it repeats; see `HANDLED`.
 """
 
 from __future__ import annotations
@@ -47,15 +47,16 @@ from sqlalchemy_brooq.states import HOOK_FOR, MAX_NAME_LENGTH, Event
 
 _META: Final = cast(JOB.c.meta, Text).label("meta")
 
-# The padding makes these names too long for a step, so that no version of this library takes such a row for a result.
+# The padding makes these names longer than any step's, so no version of this library mistakes such a row for a result.
 ERROR_PREFIX: Final = "error:".ljust(MAX_NAME_LENGTH)
 RECEIVED_PREFIX: Final = "received:".ljust(MAX_NAME_LENGTH)
 
 HANDLED: Final = "handled"
-"""A key in the value of a step's failure and of a wait's timeout: whether the task has gone on from it.
+"""A key in the stored value of a failed step or a timed-out wait: whether the task caught the error and went on.
 
-It is false at first, and becomes true with the outcome of a step that the task has called afterwards. A replay never
-repeats what was handled, or a job that has refunded an order could still ship it. Rows of version 0.3.0 lack the key.
+It is false at first, and becomes true when a step that the task has called afterwards is stored. A replay does not
+repeat a handled failure: a task that refunded an order after shipping failed must not ship it after all. Rows written
+by version 0.3.0 lack the key.
 """
 
 
@@ -65,12 +66,12 @@ def load_steps() -> Executable:
 
 
 def save_step(*, is_progress: bool, marks_handled: bool = False) -> Executable:
-    """Insert a row unless it exists, and return the stored one as `load_steps` does.
+    """Insert a job's step unless it has one of that name; returns the stored row, with the columns of `load_steps`.
 
     Parameters: ``step``, ``json``, and those of `while_owned`.
 
     Args:
-        is_progress: Whether to renew the job's attempts.
+        is_progress: Whether to also reset the job's ``attempts`` and ``requeues``; see `renewed_attempts`.
         marks_handled: Whether to also mark as `HANDLED` the rows in the array ``failures``, and the timeouts of the
             messages in the array ``timeouts``.
     """
@@ -104,7 +105,8 @@ def handled_mark(*, is_handled: bool) -> ColumnElement[Any]:
 def update_owned(*columns: str) -> Executable:
     """Merge the object ``json`` into a job's ``meta``, and set each of *columns* to ``new_<column>``.
 
-    Returns the new ``meta`` as JSON text, with the fence of `while_owned`.
+    Returns the new ``meta`` as JSON text, or no row if the lease is lost or the job is locked. The other parameters are
+    those of `while_owned`.
     """
     job = while_owned().cte("job_held")
     values = {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
@@ -114,7 +116,8 @@ def update_owned(*columns: str) -> Executable:
 def update_unfinished(field: str, values: Collection[str]) -> Executable:
     """Merge the object ``json`` into the ``meta`` of the unfinished jobs with one of *values* in a payload's *field*.
 
-    Returns (id, state, meta), with ``meta`` as JSON text. It skips hooks, and reads all other unfinished jobs.
+    Returns (id, state, meta), with ``meta`` as JSON text. Failure hooks are left out. No index serves the condition,
+    so the statement reads all unfinished jobs.
     """
     has_value = JOB.c.payload[field].astext == any_(literal(list(values), TEXT_ARRAY))
     is_hook = func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_not(None)
@@ -131,7 +134,10 @@ def _merge_meta() -> Update:
 
 
 def renewed_attempts(*, is_running: bool) -> dict[str, int]:
-    """Return the counters of a job that has made progress. An attempt that is still running counts as the first."""
+    """Return ``attempts`` and ``requeues`` for a job that has made progress, and so gets all its attempts back.
+
+    If the job *is_running*, the current attempt counts as the first.
+    """
     return {"attempts": int(is_running), "requeues": 0}
 
 

@@ -1,4 +1,7 @@
-"""Statements used only by the test helpers."""
+"""Statements used only by the test helpers.
+
+The array parameter ``older_id`` has the IDs of the open jobs from before the test, which the helpers leave alone.
+"""
 
 from __future__ import annotations
 
@@ -40,14 +43,14 @@ NOT_OLDER: Final = ~among(JOB.c.id, _OLDER_IDS)
 
 
 def existing_jobs() -> AnySelect:
-    """Select (id, is_open) of all jobs. A worker still has something to do for an open one."""
+    """Select (id, is_open) of all jobs. A job is open if it is unfinished, or its failure hook is not enqueued yet."""
     return select(JOB.c.id, ~in_states(TERMINAL) | needs_hook())
 
 
 def older_blocking_jobs() -> AnySelect:
-    """Select the unfinished jobs in ``older_id`` whose topic has a ready job that is not among them.
+    """Select unfinished jobs from before the test that may keep a ready job of the test from starting under a limit.
 
-    Each row is one example of its kind: (topic, id, is_running, has_same_key).
+    Returns (topic, id, is_running, has_same_key), with one example ``id`` for each combination of the other columns.
     """
     older = JOB.alias("older_job")
     is_running = (older.c.state == state_literal(JobState.PROCESSING)).label("is_running")
@@ -60,7 +63,7 @@ def older_blocking_jobs() -> AnySelect:
 
 
 def older_parents() -> AnySelect:
-    """Select (topic, id): the topic of a job that is not in ``older_id``, and the parent in it for which it waits."""
+    """Select (topic, id) for the test's blocked jobs that wait for an older job: the child's topic, the parent's ID."""
     children = select(JOB.c.topic, JOB.c.waits_for.label("id")).distinct()
     return children.where(blocked(), NOT_OLDER, among(JOB.c.waits_for, _OLDER_IDS))
 
@@ -75,9 +78,10 @@ def expire_lease() -> Executable:
 
 
 def expire_overdue_jobs() -> Executable:
-    """Set ``expires_at`` to ``now()`` for the jobs with an ``expires`` of zero, except those in ``older_id``.
+    """Let the test's waiting jobs that were enqueued with an ``expires`` of zero expire now.
 
-    The duration counts from the statement that enqueued the job, but ``now()`` stands still in a test's transaction.
+    Their ``expires_at`` is the time of the statement that enqueued them. That would otherwise stay in the future,
+    because ``now()`` stands still in a test's transaction.
     """
     is_overdue = JOB.c.expires_at > func.now(), JOB.c.expires_at <= JOB.c.updated_at
     jobs = update_keeping_timestamp(skip_locked(leaving(Event.CLAIMED), *is_overdue, NOT_OLDER))
@@ -90,16 +94,16 @@ def advance_time() -> Executable:
     Leases lose an extra microsecond, so that a lease of exactly that length expires. Running jobs keep their
     ``claimed_at``, because it is part of the fence.
 
-    A test's clock is ``now()``, which stands still in its transaction. Durations count from the statement that wrote
-    the row, so they also lose the time that the test had taken until then.
+    A test's clock is ``now()``, which stands still in its transaction, but a delay counts from the real time of the
+    statement that wrote the row. The difference is subtracted too, so that advancing by exactly the delay is enough.
     """
     timestamps = {name: JOB.c[name] - _BY for name in ("available_at", "created_at", "updated_at", "expires_at")}
     elapsed = func.greatest(JOB.c.updated_at, func.now(), type_=TIMESTAMP) - func.now()
     timestamps["updated_at"] -= elapsed
-    # max_delay counts from created_at, which otherwise has to keep the FIFO order.
+    # A debounced job's max_delay counts from created_at. Other jobs must all shift equally, to keep their FIFO order.
     is_debounced = JOB.c.debounce_key.is_not(None) & JOB.c.concurrency_key.is_(None)
     timestamps["created_at"] = case((is_debounced, timestamps["created_at"] - elapsed), else_=timestamps["created_at"])
-    # An attempt overwrites updated_at, but began after the enqueue.
+    # After an attempt, updated_at is no longer the time of the enqueue. claimed_at is an upper bound for that time.
     timestamps["expires_at"] -= (
         func.greatest(JOB.c.updated_at, JOB.c.claimed_at, func.now(), type_=TIMESTAMP) - func.now()
     )
@@ -136,8 +140,8 @@ def advance_holds() -> Iterator[Executable]:
 def move_to_back() -> Executable:
     """Make the job ``job_id`` ready, behind the other ready jobs of the topic ``topic_name``.
 
-    A batch requeues its job as of the statement, which is in the future for a test's clock. No ready job can be later
-    than that clock, so the others move into the past.
+    After a batch, a job's ``available_at`` is the time of the statement, which is later than the test's frozen
+    ``now()``. It is set to ``now()``, and the other ready jobs move a microsecond into the past to stay ahead of it.
     """
     is_requeued = JOB.c.id == JOB_ID
     is_ahead = leaving(Event.CLAIMED) & (is_requeued | (JOB.c.available_at <= func.now()))

@@ -14,14 +14,17 @@ from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, leased
 from sqlalchemy_brooq.models import JOB, WORKERS
 
 STOPPING: Final[Mapping[str, Any]] = {"topics": [], "limits": {}, "slots": 0}
-"""The values of a worker that claims no more jobs, but may still be running some."""
+"""The column values that mark a worker as stopping: it claims no more jobs, but may still be running some."""
 
 _IS_PRESENT: Final = WORKERS.c.expires_at > func.now()
 _IS_LIVE: Final = and_(_IS_PRESENT, WORKERS.c.slots > 0)
 
 
 def register(worker: Mapping[str, Any], ttl: timedelta) -> Executable:
-    """List *worker*, given as column values, for the next *ttl*. Also deletes the rows that killed workers left."""
+    """Insert or renew the row of *worker*, given as column values, to expire after *ttl*.
+
+    It also deletes the expired rows that killed workers have left behind.
+    """
     others = select(WORKERS.c.name).where(~_IS_PRESENT, WORKERS.c.name != worker["name"])
     purge = delete(WORKERS).where(WORKERS.c.name.in_(others.with_for_update(skip_locked=True))).cte("purge")
     statement = insert(WORKERS).values(**worker, expires_at=func.now() + ttl).add_cte(purge)
@@ -50,7 +53,10 @@ def declared_limits() -> AnySelect:
 
 
 def worker_gone() -> ColumnElement[bool]:
-    """Match running jobs whose worker is neither live nor stopping. It may only be unable to write its row."""
+    """Match the running jobs whose worker has no current row in ``brooq_worker``.
+
+    The worker has probably died, but it may also be alive and unable to write its row.
+    """
     return and_(leased(), ~exists().where(WORKERS.c.name == JOB.c.locked_by, _IS_PRESENT).correlate(JOB))
 
 
