@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from sqlalchemy_brooq import __version__
-from sqlalchemy_brooq.cli import database, dev, jobs, limits, run, schedules, web
+from sqlalchemy_brooq.cli import actions, database, dev, jobs, limits, run, schedules, web
 from sqlalchemy_brooq.cli.errors import translate_errors
 from sqlalchemy_brooq.cli.options import IS_PROGRAM
 from sqlalchemy_brooq.config import suggest_name
@@ -72,7 +72,7 @@ def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:
 
 main.add_command(run.run_command)
 main.add_command(dev.dev_command)
-main.add_command(jobs.enqueue_command)
+main.add_command(actions.enqueue_command)
 main.add_command(run.config_command)
 main.add_command(run.demo_command)
 main.add_command(database.init_command)
@@ -81,12 +81,12 @@ main.add_command(database.check_command)
 main.add_command(jobs.jobs_command)
 main.add_command(jobs.show_command)
 main.add_command(jobs.stats_command)
-main.add_command(jobs.cancel_command)
-main.add_command(jobs.replay_command)
-main.add_command(jobs.retry_command)
+main.add_command(actions.cancel_command)
+main.add_command(actions.replay_command)
+main.add_command(actions.retry_command)
 main.add_command(schedules.schedules_command)
-main.add_command(jobs.pause_command)
-main.add_command(jobs.resume_command)
+main.add_command(actions.pause_command)
+main.add_command(actions.resume_command)
 main.add_command(limits.limit_command)
 main.add_command(jobs.workers_command)
 main.add_command(web.web_command)

@@ -11,8 +11,8 @@ import click
 from sqlalchemy_brooq.admin.limits import Override, TopicLimits, change_override, topic_limits
 from sqlalchemy_brooq.admin.redact import to_json
 from sqlalchemy_brooq.cli import output
+from sqlalchemy_brooq.cli.actions import warn_if_unknown
 from sqlalchemy_brooq.cli.errors import UsageError
-from sqlalchemy_brooq.cli.jobs import warn_if_unknown
 from sqlalchemy_brooq.cli.options import Parsed, connect, database_options, json_option, reason_option
 from sqlalchemy_brooq.config import LIMITS, OPTIONS
 from sqlalchemy_brooq.models import validate_topic
