@@ -83,7 +83,7 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
     elif not is_stopped and fetch(stats_sql.ready_age(topic)):
         reasons += _explain_limits(limits.effective, workers, leases)
     if gone := [holder for holder in leases if holder.is_gone]:
-        job_id = next((row.id for row in fetch(stats_sql.abandoned_job(topic))), None)
+        job_id = next((row.id for row in fetch(stats_sql.job_of_gone_worker(topic))), None)
         reasons.append(Reason("worker_gone", _describe_gone(gone, limits.effective), job_id))
     return TopicStatus(limits, holds, reasons)
 

@@ -61,7 +61,7 @@ class Workflow:
         self.is_partial = is_partial
         self.replayed = {job.replays for job in self.jobs.values() if job.replays}
         self.blocking = {
-            parent.id for job in self.jobs.values() for parent in self._obstacles(job) if not _is_held_up(parent)
+            parent.id for job in self.jobs.values() for parent in self._obstacles(job) if not _waits_for_parent(parent)
         }
 
     def find_blocker(self, job_id: UUID) -> Member | None:
@@ -78,7 +78,7 @@ class Workflow:
 
     def _obstacles(self, job: Member) -> Iterator[Member]:
         """Yield the parents that have to finish, or to be replayed, before *job* can run."""
-        if not _is_held_up(job) or job.id in self.replayed:
+        if not _waits_for_parent(job) or job.id in self.replayed:
             return
         optional = set(job.optional_parents)
         for parent in filter(None, map(self.jobs.get, job.parents)):
@@ -96,5 +96,5 @@ def get_workflow(transactions: Transactions, job_id: UUID, *, timeout: timedelta
     return Workflow(members, is_partial=len(members) >= MAX_JOBS or most_relatives >= MAX_RELATIVES)
 
 
-def _is_held_up(job: Member) -> bool:
+def _waits_for_parent(job: Member) -> bool:
     return job.is_blocked or job.has_failed_parent

@@ -203,7 +203,7 @@ def _reject_own_key(connection: Connection, rows: Sequence[InsertParams]) -> Non
     if (claim := running_claim.get()) is None:
         return
     keys = {row.extra["unique_key"] for row in rows if row.topic == claim.topic and "unique_key" in row.extra}
-    if keys and connection.scalar(sql.find_held_key(), {"job_id": claim.id}) in keys:
+    if keys and connection.scalar(sql.find_unique_key(), {"job_id": claim.id}) in keys:
         raise InvalidJob(  # the message omits the key, which a mask could not hide in last_error
             f"the new job of topic {claim.topic} has the unique_key of the running job, and would be dropped as its"
             " duplicate; to run this job again, raise brooq.Snooze(delay)"

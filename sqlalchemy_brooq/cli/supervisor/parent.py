@@ -434,13 +434,10 @@ def _has_terminal() -> bool:
 def _back_off(replica: Replica) -> float:
     """Record a failure and postpone the next start of *replica*. Return the delay in seconds."""
     replica.failures += 1
-    delay = _restart_delay(replica.failures) * random.uniform(0.75, 1.25)  # noqa: S311 - jitter
+    delay = min(MIN_RESTART_DELAY * 2.0 ** min(replica.failures - 1, 62), MAX_RESTART_DELAY)
+    delay *= random.uniform(0.75, 1.25)  # noqa: S311 - jitter
     replica.start_at = time.monotonic() + delay
     return delay
-
-
-def _restart_delay(failures: int) -> float:
-    return min(MIN_RESTART_DELAY * 2.0 ** min(failures - 1, 62), MAX_RESTART_DELAY)
 
 
 def _describe_exit(code: int) -> str:

@@ -104,7 +104,9 @@ class WorkerProcess:
         if not self.stopping:
             self.stopping = True
             self.kill_at = min(self.kill_at, time.monotonic() + self.shutdown_grace + EXIT_TIMEOUT)
-            self._send_signal(signal.SIGTERM)
+            # The process has not been reaped, so its ID cannot have been reused.
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGTERM)
         else:
             # Supervised workers ignore a second signal, because an init system may signal them as well.
             self.kill_at = min(self.kill_at, time.monotonic() + EXIT_TIMEOUT)
@@ -138,11 +140,6 @@ class WorkerProcess:
         self.channel.socket.close()
         for name in self.pending_requests.copy():
             self.resolve(name, None)
-
-    def _send_signal(self, signum: int) -> None:
-        # The process has not been reaped, so its ID cannot have been reused.
-        with suppress(ProcessLookupError):
-            os.kill(self.pid, signum)
 
 
 @dataclass

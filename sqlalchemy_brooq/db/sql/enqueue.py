@@ -211,7 +211,7 @@ def find_ended_jobs(*, all_columns: bool = False) -> Executable:
 
 
 @cache
-def find_held_key() -> Executable:
+def find_unique_key() -> Executable:
     """Select the unique key of the job ``job_id``; no row if the job has none or has finished."""
     return select(JOB.c.unique_key).where(JOB.c.id == JOB_ID, holds_unique_key().is_(sa.true()))  # not via job_unique
 

@@ -274,7 +274,7 @@ def lease_holders(topics: Collection[str] = ()) -> AnySelect:
     return summary.where(leased(), *match_topics(topics)).group_by(JOB.c.locked_by).order_by(JOB.c.locked_by)
 
 
-def abandoned_job(topic: str) -> AnySelect:
+def job_of_gone_worker(topic: str) -> AnySelect:
     """Select the ID of the job of *topic* whose worker is gone and whose lease expires first."""
     return select(JOB.c.id).where(worker_gone(), JOB.c.topic == topic).order_by(JOB.c.locked_until).limit(1)
 

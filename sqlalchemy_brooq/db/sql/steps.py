@@ -108,7 +108,7 @@ def update_owned(*columns: str) -> Executable:
     Returns the new ``meta`` as JSON text, or no row if the lease is lost or the job is locked. The other parameters are
     those of `while_owned`.
     """
-    job = while_owned().cte("job_held")
+    job = while_owned().cte("owned_job")
     values = {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
     return _merge_meta().where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(_META)
 
