@@ -11,8 +11,8 @@ import click
 from sqlalchemy_brooq.admin.limits import Override, TopicLimits, change_override, topic_limits
 from sqlalchemy_brooq.admin.redact import to_json
 from sqlalchemy_brooq.cli import output
+from sqlalchemy_brooq.cli.actions import warn_if_unknown
 from sqlalchemy_brooq.cli.errors import UsageError
-from sqlalchemy_brooq.cli.jobs import warn_if_unknown
 from sqlalchemy_brooq.cli.options import Parsed, connect, database_options, json_option, reason_option
 from sqlalchemy_brooq.config import LIMITS, OPTIONS
 from sqlalchemy_brooq.models import validate_topic
@@ -23,7 +23,10 @@ _COLUMNS: Final = ("LIMIT", "IN CODE", "OVERRIDE", "IN EFFECT")
 
 
 def _parse_limit(name: str) -> Callable[[str], dict[str, Any]]:
-    """Return a parser whose result names the limit, so that ``none`` differs from an omitted option."""
+    """Return a parser for the command-line value of the limit *name*, which produces ``{name: value}``.
+
+    The dict distinguishes ``--rate none``, which gives ``{name: None}``, from an omitted option, which gives ``None``.
+    """
     option = OPTIONS[name]
     return lambda text: {name: option.validate(option.parse(text))}
 
