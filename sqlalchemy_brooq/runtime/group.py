@@ -53,7 +53,7 @@ class QueueGroup:
         self.slots = sum(queue.config.workers for queue in queues)
         self.workers: dict[QueueState, Worker] = {}
         self.lifespans = Lifespans(HandlerLoop(running_loop()))
-        """Copies of a queue share its lifespans, which are therefore left only when all workers have stopped."""
+        """The lifespans of all queues. Copies of a queue share theirs, so they are left after all workers stop."""
         self._drained: set[QueueState] = set()
         self._stopping = threading.Event()
         first, *others = queues
@@ -134,11 +134,11 @@ class QueueGroup:
         return all(queue.health() for queue in self.workers)
 
     def _hung_slots(self) -> int:
-        """Return the number of slots of a queue in which all are hung, otherwise 0."""
+        """If hung handlers occupy all slots of a queue, return its number of slots, otherwise 0."""
         for queue, worker in self.workers.items():
             if worker.is_hung() and (health := queue.health()):
                 if self._has_several and not all(service.healthy for service in health.loops):
-                    continue  # they are probably waiting for their database, which must not stop the other queues
+                    continue  # the handlers probably wait for their database; its outage must not stop the others
                 extra = {"brooq_event": LogEvent.SLOTS_HUNG.value}
                 log.error("hung handlers occupy all slots (%d); stopping the worker", health.slots, extra=extra)
                 return health.slots
@@ -154,7 +154,7 @@ class QueueGroup:
     def _stop(self, signals: StopSignals, exit_timer: ExitTimer | None) -> list[StopReport]:
         """Stop the workers concurrently, leave the lifespans, and watch for a further signal."""
         self._stopping.set()
-        handled = min(signals.count, 1)  # 0 if they are stopping for another reason
+        handled = min(signals.count, 1)  # the signal that began this stop, if any, does not force it
         grace_ends_at = time.monotonic() + max(queue.config.shutdown_grace for queue in self.queues).total_seconds()
 
         def is_forced() -> bool:
@@ -204,7 +204,7 @@ def _wait_for_checks(checks: Collection[Future[None]], signals: StopSignals) -> 
 
 
 def _pop_passed(checks: dict[QueueState, ThreadFuture[None]]) -> list[QueueState]:
-    """Remove and return the queues whose check has ended, or raise the error of one that has failed."""
+    """Remove the finished startup checks and return their queues. If a check has failed, raise its error."""
     ended = [queue for queue, check in checks.items() if check.done()]
     for queue in ended:
         checks.pop(queue).result()

@@ -235,7 +235,7 @@ def _check_handler(function: Callable[..., Any], *, transactional: bool) -> None
 
 
 def check_callable(function: Callable[..., Any]) -> None:
-    """Raise `TypeError` unless calling *function* runs it."""
+    """Raise `TypeError` if *function* is not callable, or is a generator function, whose body a call does not run."""
     if not callable(function):
         raise TypeError(f"{function!r} is not a function")
     if is_generator(function):

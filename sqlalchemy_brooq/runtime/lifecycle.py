@@ -65,19 +65,22 @@ class QueueState:
         self.metrics = _create_metrics(metrics_registry)
         self.registry = Registry()
         self.original = self
-        """The queue of which this one is a copy, or else this queue."""
+        """The queue from which this queue was copied, or this queue itself if it is not a copy."""
         self.worker: Worker | None = None
         self.is_closed = False
         self.last_report = StopReport(0, 0)
         """The report of the last worker that was stopped."""
         self.app_context: AppContext = contextlib.nullcontext
-        """Is entered by each thread of the worker that connects, for listeners that need a framework's context."""
+        """Returns a context, such as Flask's application context, for the worker's threads that use the database.
+
+        The application's event listeners on the engine may need it.
+        """
         self._database: Database | None = None
         self._session_factory = session_factory
         self._worker_engine = worker_engine
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._lifespans: Lifespans | None = None  # unless they belong to a group
+        self._lifespans: Lifespans | None = None  # None in a QueueGroup, which leaves the lifespans itself
         self._start_canceled: threading.Event | None = None
         self._unsubscribe: Callable[[], object] = lambda: None
         register_after_fork(self._reset_after_fork)
@@ -292,7 +295,7 @@ class QueueState:
             self._database.detach_after_fork()
 
     def _prepare_to_stop(self) -> None:
-        """Raise `LifecycleError` if stopping would deadlock, and end the wait of a start for its lifespans."""
+        """Raise `LifecycleError` if stopping would deadlock, and cancel a start that is waiting for a lifespan."""
         if self._loop is not None and running_loop() is self._loop:
             raise LifecycleError("stop() would block the handlers' event loop; use `await queue.astop()`")
         worker = self.worker

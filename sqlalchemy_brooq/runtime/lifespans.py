@@ -1,7 +1,7 @@
 """Lifespans: generator functions that set up what the handlers of a process need, and clean it up after them.
 
 Each lifespan has a thread or an asyncio task of its own, which waits at the ``yield``. So it is entered and left in the
-same thread, task and context, and one that hangs can be left behind.
+same thread, task and context, and a lifespan that hangs can be abandoned.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from sqlalchemy_brooq.worker.worker import JOIN_TIMEOUT
 LEAVE_TIMEOUT: Final = 5.0
 """Seconds that the lifespans have together to finish, even if the handlers have used up the grace period."""
 MIN_LEAVE_TIMEOUT: Final = 1.0
-"""Seconds that each lifespan has to finish, even after a second signal or after another one has hung."""
+"""Seconds that each lifespan has to finish, even after a second signal or after another lifespan has hung."""
 SLOW_ENTRY: Final = 10.0
 """Seconds between the warnings about a lifespan that has not reached its ``yield``."""
 POLL_INTERVAL: Final = 0.05
@@ -89,7 +89,10 @@ class Lifespans:
             raise LifecycleError(failure)
 
     def on_failure(self, callback: Callable[[str], None]) -> None:
-        """Call *callback* with the `failure` of an entered lifespan, before that cleans up. It must not block."""
+        """Register *callback* for the `failure` of a lifespan that ends while the worker runs.
+
+        It is called before the lifespan's cleanup code runs, and must not block.
+        """
         self._failure_callbacks.append(callback)
         if failure := self.failure:
             callback(failure)
@@ -99,7 +102,7 @@ class Lifespans:
     ) -> contextvars.Context:
         """Enter *functions* in order, and return a copy of the current context with the variables that they have set.
 
-        One that was already entered for another queue is shared. Call `leave` even if this raises.
+        A lifespan that was already entered for another queue is shared. Call `leave` even if this raises.
 
         Raises:
             StartCanceled: *is_canceled* returned true.
@@ -132,7 +135,7 @@ class Lifespans:
         deadline = time.monotonic() + LEAVE_TIMEOUT
         try:
             for lifespan in reversed(self._lifespans.values()):
-                # One that is still starting has nothing to finish, so it gets no grace period.
+                # A lifespan that has not reached its yield gets no grace period.
                 self._leave(lifespan, max(deadline, grace_ends_at) if lifespan.has_yielded else deadline, is_forced)
         finally:
             self.loop.close(JOIN_TIMEOUT)
@@ -157,7 +160,7 @@ class Lifespans:
             self.entering = None
         if isinstance(lifespan.error, Exception):
             raise lifespan.error
-        if lifespan.failure:  # SystemExit or CancelledError would be taken for a request to the caller
+        if lifespan.failure:  # SystemExit or CancelledError would exit or cancel the caller if re-raised
             raise LifecycleError(lifespan.failure) from lifespan.error
 
     def _leave(self, lifespan: _Lifespan, deadline: float, is_forced: Callable[[], bool]) -> None:
@@ -190,13 +193,13 @@ class _Lifespan(ABC):
     def __init__(self, function: LifespanFunction) -> None:
         self.name = qualified_name(function)
         self.started = threading.Event()
-        """Set when it has yielded or ended."""
+        """Set when the function has yielded or ended."""
         self.ended = threading.Event()
         self.has_yielded = False
         self.variables: dict[contextvars.ContextVar[Any], Any] = {}
-        """The context variables that it has set before its ``yield``."""
+        """The context variables that the function has set before its ``yield``."""
         self.failure: str | None = None
-        """What went wrong, if it has begun to end before `release`."""
+        """The error message, if the function has failed to start or was interrupted before `release`."""
         self.error: BaseException | None = None
         self._function = function
         self._released = threading.Event()
@@ -302,7 +305,8 @@ class _AsyncLifespan(_Lifespan):
         try:
             await self._resume.wait()
         except asyncio.CancelledError:
-            # The cause is known only after the cleanup, which takes away what the handlers need, and may be slow.
+            # Report the failure now, so that no more handlers start. Its cause is known only after the lifespan's
+            # cleanup, which may be slow and closes the resources that handlers need.
             if not self._released.is_set():
                 self.failure = f"lifespan {self.name} ended while the worker was running"
                 self._on_failure(self.failure)

@@ -22,7 +22,8 @@ class StopSignals:
     Args:
         once: Count any number of signals as one, so that only `force_stop` counts as a second. A supervised worker
             needs this: systemd signals both processes, and the supervisor then signals the worker again.
-        exiting: The process exits after the block. If it was signaled, a repeat must not kill it on the way.
+        exiting: Whether the process exits after the block. If it was signaled, further signals are then ignored, so
+            that a repeated signal does not kill it during its exit.
 
     Raises:
         LifecycleError: The context is entered outside the main thread.

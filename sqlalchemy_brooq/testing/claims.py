@@ -95,7 +95,10 @@ def _create_claim(given: dict[str, Any]) -> Claim:
 
 
 def _fill_in_attempts(values: dict[str, Any], given: dict[str, Any]) -> None:
-    """Choose the numbers that were not *given* so that they agree with those that were."""
+    """Derive ``attempt`` or ``max_attempts`` from the *given* attributes.
+
+    For example, ``is_last_attempt=True`` alone makes ``attempt`` equal to ``max_attempts``.
+    """
     if "attempt" not in given:
         values["attempt"] = values["requeues"] + (values["max_attempts"] if values["is_last_attempt"] else 1)
     elif "is_last_attempt" in given and "max_attempts" not in given:
@@ -118,7 +121,7 @@ def _reject(method: str) -> NoReturn:
 
 
 class _FakeClaim(Claim):
-    """Rejects the work that would follow the attempt, because nothing would do it."""
+    """A claim whose ``chain``, ``on_success`` and ``next_batch`` raise, because no worker would act on them."""
 
     def chain(self, *jobs: Job) -> None:  # noqa: ARG002
         _reject("chain")

@@ -60,12 +60,12 @@ _LABELS: Final = {
     SAVE_CURSOR: "(storing the cursor)",
 }
 _MAX_ATTEMPTS: Final = 100
-"""Ends a run whose handler sleeps or snoozes forever."""
+"""The limit on attempts per run, so that a handler that sleeps or snoozes forever does not hang the test."""
 
 _ATTEMPT_COLUMNS: Final = frozenset(
     {"attempts", "requeues", "errors", "available_at", "claimed_at", "locked_by", "locked_until", "updated_at"}
 )
-"""The columns of the job itself that a retry changes."""
+"""The columns of the tested job's row that any retry changes, and that are therefore not compared."""
 _GENERATED_PLACEHOLDER: Final = "(new)"
 _TIMESTAMP_PLACEHOLDER: Final = "(now)"
 _LATER_PLACEHOLDER: Final = "(another time)"
@@ -205,7 +205,7 @@ class NotIdempotent(AssertionError):  # noqa: N818
 
 class _RunResult(NamedTuple):
     statements: list[str]
-    """The statements of all attempts, including the one before which it crashed."""
+    """The statements of all attempts, including the statement that the crash prevented."""
     tables: _Snapshot
     side_effects: SideEffects | None
 

@@ -23,13 +23,16 @@ from sqlalchemy_brooq.producer.orm.session import get_connection
 from sqlalchemy_brooq.schedules import Declaration
 
 declared: Final[WeakKeyDictionary[Session | Connection, Mapping[str, Declaration]]] = WeakKeyDictionary()
-"""The declarations of the queue for which `rolled_back` has created a session."""
+"""The declared schedules of the queue, for each session that `rolled_back` has created for that queue."""
 _skipped: Final[WeakKeyDictionary[Session | Connection, timedelta]] = WeakKeyDictionary()
-"""The time skipped since the last drain, for declarations that `advance` did not know of."""
+"""By session, the time that `advance` has skipped since the last `drain`.
+
+`advance` has no queue, so it may not know a declared schedule. The next `drain` fires its ticks for this time.
+"""
 
 
 def fire_skipped(target: Session | Connection, connection: Connection, duration: timedelta) -> None:
-    """Fire the ticks within *duration*."""
+    """Fire the ticks of all schedules that fall within the *duration* that `advance` skips."""
     _declare(connection, declared.get(target, {}))
     _skipped[target] = _skipped.get(target, timedelta(0)) + duration
     _fire(connection, sql.lock_all(), [], duration)

@@ -67,7 +67,7 @@ from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CRASHED: Final = "crashed"
 BATCHES_PER_ATTEMPT: Final = 100
-"""The limits that end an endless job allow this many times more batches than other attempts."""
+"""`drain` allows this many batches of `Claim.next_batch` for each attempt of its ``limit``."""
 _SEARCH_NOT_OLDER: Final = claim_sql.search(statements.NOT_OLDER)
 _CLAIM_NOT_OLDER: Final = claim_sql.claim(claim_sql.candidates(statements.NOT_OLDER))
 
@@ -116,6 +116,7 @@ class InlineWorker:
         run_coroutine: Runs a coroutine to completion.
         hook: Wraps each attempt, to inject faults.
         topics: The only topics whose jobs it claims; by default, all.
+        check_lifespans: Raises if a lifespan has ended early. It is called before each job.
     """
 
     def __init__(
@@ -228,7 +229,7 @@ class InlineWorker:
         return None, ""
 
     def _warn_about_older_jobs(self) -> None:
-        """Report the jobs from before the test that keep one of its jobs from being enqueued or from starting."""
+        """Warn about the jobs from before the test that keep a job of the test from being enqueued or starting."""
         duplicates = self.shared.duplicates
         blockers = {topic: job_id for job_id, topic in duplicates.items() if job_id in self.shared.older.ids}
         duplicates.clear()
@@ -252,7 +253,7 @@ class InlineWorker:
             pass
 
     def _resolve(self) -> None:
-        """Wake receivers, release and cancel blocked jobs and their descendants, and enqueue hooks."""
+        """Do the resolver's work: deliver messages, unblock or cancel blocked jobs, and enqueue failure hooks."""
         with short_transaction(self.engine) as connection:
             messages, last = MessageResolver(connection), None
             while last := messages.run(last):
@@ -367,7 +368,10 @@ class _InlineConnection:
         self._loop: asyncio.AbstractEventLoop | None = None
 
     async def call_inline(self, function: Callable[[], Any]) -> Any:
-        """Call a *function* of the worker that uses this connection, on behalf of an async handler."""
+        """Run a blocking database call of the worker, such as storing a step, on behalf of an async handler.
+
+        A real worker uses a thread. Here it is a greenlet, because the test's connection may belong to the event loop.
+        """
         await asyncio.sleep(0)  # let other tasks start, as they would while this one waits for a thread
         async with self._lock:
             return await greenlet_spawn(function)
@@ -380,7 +384,8 @@ class _InlineConnection:
 
     def fetch_all(self, statement: Executable, parameters: Mapping[str, Any], **_options: object) -> Rows:
         if self._loop is not None and self._loop.is_running() and running_loop() is None:
-            # A step that is nested in a sync one. The test's connection may work only in its event loop.
+            # The caller is a step inside the sync function of another step, which runs in a thread. The test's
+            # connection may work only in its event loop, so run the statement there.
             fetch = greenlet_spawn(self.fetch_all, statement, parameters)
             return asyncio.run_coroutine_threadsafe(fetch, self._loop).result()
         with short_transaction(self._engine) as connection:
@@ -404,7 +409,10 @@ class _InlineStore(JobStore):
         return self.claim_job(self.job_id)
 
     def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
-        """Hide older jobs from a search and a claim. The claims of topics with limits skip `_rejected_jobs`."""
+        """Run *statement*, hiding the `older` jobs from searches and ordinary claims.
+
+        The claims of limited topics skip these jobs through `_rejected_jobs` instead.
+        """
         if statement is SEARCH and self.older:
             parameters["skip"] = super()._rejected_jobs()  # this array is not hashed, and has to stay short
             return super().execute(_SEARCH_NOT_OLDER, older_id=self.older, **parameters)
@@ -413,7 +421,7 @@ class _InlineStore(JobStore):
         return super().execute(statement, **parameters)
 
     def execute_ordered(self, statement: Executable, /, **parameters: Any) -> Rows:
-        """Change no settings, because they would last as long as the test's transaction."""
+        """Like `execute`. The planner settings are omitted, because they would last for the test's transaction."""
         return self.execute(statement, **parameters)
 
     def _rejected_jobs(self) -> set[UUID]:
@@ -436,7 +444,7 @@ class _InlineExecutor(Executor):
 
 
 class _InlineTopic(LimitedTopic):
-    """Claims without the rate limits, and without the lock, which would last as long as the test's transaction."""
+    """A limited topic that ignores rate limits and takes no lock, which would last for the test's transaction."""
 
     def __init__(self, name: str, options: ResolvedOptions) -> None:
         super().__init__(name, options)
@@ -462,7 +470,7 @@ class _SingleJobPlanner(ClaimPlanner):
         self._with_lock = self._find_topics_with_lock()
         self._has_searched = False
         self.is_looking = False
-        """Whether no job was claimed since `request_job`, and not all backlogs were tried."""
+        """Whether `request_job` is still pending: no job has been claimed, and backlogs remain to be tried."""
 
     def request_job(self, topic: str | None = None) -> None:
         """Look for one job. The dispatcher has to run for as long as `is_looking`.

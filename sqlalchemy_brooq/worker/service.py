@@ -33,7 +33,7 @@ SHARED: Final = "shared"
 TRANSACTION_TIMEOUT: Final = 10.0
 """Seconds that a service's transaction may occupy the shared connection."""
 SUCCESSES_PER_DOUBLING: Final = 20
-"""The number of chunks after which a reduced `ChunkSize` doubles."""
+"""The number of successful chunks after which a reduced `ChunkSize` doubles."""
 
 AppContext = Callable[[], AbstractContextManager[object]]
 """Returns a context such as Flask's application context, which event listeners on the application's engine may need."""
@@ -97,7 +97,7 @@ class Service(ABC):
     To add a service, subclass this and list it in ``Worker._create_services``.
 
     Args:
-        wakeup: The signal that wakes the service. Pass one if an object that is created earlier has to set it.
+        wakeup: The signal that wakes the service. Pass it if an object created before the service has to set it.
         temporary_connection: A connection that is closed while the service has nothing to do.
     """
 

@@ -44,9 +44,9 @@ MAX_CHUNK_SIZE: Final = 500
 LOCKED_RETRY_DELAY: Final = 0.05
 """Seconds before retrying an outcome whose row was locked by another transaction."""
 QUARANTINE_TIME: Final = 60.0
-"""Seconds before a job whose update was rejected is retried individually."""
+"""Seconds for which a job is skipped after the database has rejected its update, for example in a trigger."""
 BRIEF_LOCK_TIMEOUT: Final = "2ms"
-"""Stands in for NOWAIT, which an INSERT does not have."""
+"""A ``lock_timeout`` so short that it acts like NOWAIT, which an INSERT does not have."""
 
 SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
@@ -88,9 +88,9 @@ _Builder = Callable[..., Executable]
 Cursor = tuple[datetime, UUID]
 """The ``available_at`` and ``id`` at which an index scan starts."""
 START: Final[Cursor] = (datetime.min.replace(tzinfo=UTC), MIN_ID)
-"""The start of the index. It precedes even ``-infinity``."""
+"""The cursor at the start of the index of ready jobs. It precedes even an ``available_at`` of ``-infinity``."""
 Overrides = Mapping[str, Mapping[str, Any]]
-"""The stored values of each override, by topic. They may be invalid."""
+"""The limits that are set in ``brooq_override``, by topic. The values are not validated yet."""
 
 
 class Backlog(NamedTuple):
@@ -106,12 +106,12 @@ class Branch(NamedTuple):
     backlog: Backlog
     limit: int
     skip: int
-    """The number of jobs to skip because an earlier branch covers them."""
+    """The OFFSET of the scan: how many jobs of the backlog an earlier branch of the same claim covers."""
     cursor: Cursor
 
 
 class TopicLimits(Protocol):
-    """A topic with limits, which selects the jobs of its claims itself."""
+    """The part of `LimitedTopic` that `JobStore` uses: a topic with limits, which selects the jobs to claim."""
 
     name: str
     needs_lock: bool
@@ -140,16 +140,19 @@ class ClaimRequest(NamedTuple):
     limited: TopicLimits | None = None
     """The only topic of the request, if it has limits."""
     without_search: bool = False
-    """Whether no search has just read the overrides. The request then gets no jobs of a topic that has one."""
+    """Whether the claim follows a notification directly, without a search.
+
+    Only a search reads the overrides of limits, so such a claim takes no job of a topic that has an override.
+    """
 
 
 class SearchResult(NamedTuple):
     """The result of `JobStore.search`."""
 
     backlogs: Mapping[Backlog, Cursor]
-    """The first ready job of each topic and priority, except those of paused and is_owned topics."""
+    """The position of the first ready job of each topic and priority, except for paused and held topics."""
     paused: Collection[str]
-    """The paused and is_owned topics, with or without a ready job."""
+    """The paused and held topics, with or without a ready job."""
     as_of: datetime
     """When the search began, on the database's clock."""
     seconds: float
@@ -178,14 +181,14 @@ class DispatchResult(NamedTuple):
     sent_at: float | None = None
     """The monotonic time at which the statement was sent, if known."""
     wakes_resolver: bool = False
-    """Whether a blocked job watches one of the settled jobs, or its hook is due."""
+    """Whether the resolver has work: a blocked job waits for a settled job, or a failure hook is due."""
 
 
 class ClaimStatus(NamedTuple):
     """The status of a claim whose outcome was not written."""
 
     is_owned: bool
-    """Whether the claim still holds the job, which means that another transaction had locked the row."""
+    """Whether the claim still owns the job. If so, the outcome was skipped only because the row was locked."""
     state: JobState | None
     """The job's state; ``None`` if it was claimed again or deleted."""
 
@@ -203,7 +206,7 @@ class ReapedJob(NamedTuple):
 
 
 class ChunkRejected(Exception):  # noqa: N818
-    """The database rejected one outcome, so none of the batch was written."""
+    """The database rejected one outcome, so none of the chunk was written."""
 
 
 class StoreConnection(Protocol):
@@ -221,7 +224,7 @@ class StoreConnection(Protocol):
 class JobStore:
     """Executes a worker's statements on one connection, each in its own READ COMMITTED transaction.
 
-    An application's trigger or ``NOT VALID`` constraint can reject the update of one job and so fail a whole batch.
+    An application's trigger or ``NOT VALID`` constraint can reject the update of one job and so fail a whole chunk.
     Claims, renewals and reaping then fall back to one statement per job.
 
     Args:
@@ -250,8 +253,8 @@ class JobStore:
     def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         """Write outcomes and claim jobs in one statement. Either part is optional.
 
-        A request whose topic needs a lock takes several statements, and cannot be combined with *settlements*.
-        Nor can one that is `without_search`. No request can be combined with a hold, which it would not see.
+        *request* cannot be combined with *settlements* if its topic needs a lock, if it is `without_search`, or if an
+        outcome creates a hold, which a claim in the same statement would not see.
 
         Raises:
             ChunkRejected: One of *settlements* cannot be written. Nothing was changed.
@@ -294,7 +297,7 @@ class JobStore:
         return SearchResult(backlogs, paused, as_of, max(0.0, seconds), overrides, hold_ends_in)
 
     def topic_statuses(self, topics: Collection[TopicLimits]) -> Rows:
-        """Return the status of each of *topics* that has a ready job and is not paused or is_owned."""
+        """Return the status of each of *topics* that has a ready job and is not paused or held."""
         names, count_leases = [topic.name for topic in topics], any(topic.counts_leases for topic in topics)
         return self.execute(TOPIC_STATUSES, limited_topic=names, count_leases=count_leases)
 
@@ -310,10 +313,13 @@ class JobStore:
         return [statuses.get(index, ClaimStatus(is_owned=False, state=None)) for index in range(len(claims))]
 
     def release(self, known: Sequence[Claim]) -> list[ReapedJob]:
-        """Requeue the jobs claimed by this worker, except those of the *known* claims."""
+        """Release the orphans: the jobs that this worker owns in the database, but that are not among *known*.
+
+        A job is orphaned when its claim commits and the response is lost.
+        """
         try:
-            # Not in autocommit mode: if the statement arrived after we had given up on it, it would take the jobs
-            # that were claimed in the meantime for orphans.
+            # Not in autocommit mode: a statement that reaches the server after its timeout would mistake the jobs
+            # claimed in the meantime for orphans. In a transaction, such a statement is never committed.
             with self._connection.transaction(timeout=self._timeout) as connection:
                 return _reaped_jobs(connection.execute(RELEASE, claim_parameters(self._worker, known)).all())
         except DBAPIError as error:
@@ -340,12 +346,12 @@ class JobStore:
         return self._update_claims("write the progress of", list(progress), write)
 
     def still_owned(self, claims: Sequence[Claim]) -> list[bool]:
-        """Return whether each of *claims* still holds its job, ignoring uncommitted changes."""
+        """Return whether each of *claims* still owns its job, ignoring uncommitted changes."""
         owned = {n - 1 for (n,) in self.execute(STILL_OWNED, **claim_parameters(self._worker, claims))}
         return [index in owned for index in range(len(claims))]
 
     def expire_leases(self, workers: Iterable[str]) -> None:
-        """End the leases of *workers* now. Those of locked or rejected jobs run out as usual."""
+        """End the leases of *workers* now. The leases of locked or rejected jobs expire at their usual time."""
         try:
             self.execute(EXPIRE_LEASES, workers=list(workers))
         except DBAPIError as error:
@@ -356,10 +362,10 @@ class JobStore:
     def reap(
         self, max_requeues: Mapping[str, int], limit: int, first_delay: float = 0.0, *, burst: bool = False
     ) -> list[ReapedJob]:
-        """Requeue up to *limit* jobs with an expired lease. One that has reached its topic's *max_requeues* is dead.
+        """Requeue up to *limit* jobs with an expired lease, or mark them dead at their topic's *max_requeues*.
 
-        A job that is requeued for the second time waits for up to *first_delay* seconds, and twice as long each time.
-        In a *burst*, the delays begin one requeue later.
+        From its second requeue on, a job waits for a random delay. The maximum delay starts at *first_delay* seconds
+        and doubles each time. In a *burst*, the delays begin one requeue later and are not random.
         """
         parameters = {
             "requeue_topic": list(max_requeues),
@@ -374,7 +380,10 @@ class JobStore:
         return _reaped_jobs(self._sweep("cancel", leases_sql.cancel_expired, leases_sql.expired_jobs, limit))
 
     def delete_ended_holds(self, limit: int) -> int:
-        """Delete up to *limit* holds that have ended, and as much state of idle keys. Return the larger number."""
+        """Delete up to *limit* ended holds each for topics and for keys, and return the larger of the two counts.
+
+        The rows for keys include the rate limit state of keys that have been idle.
+        """
         [(count,)] = self.execute(holds_sql.delete_ended(), chunk_size=limit)
         return int(count)
 
@@ -383,9 +392,9 @@ class JobStore:
         return self._connection.fetch_all(statement, parameters, timeout=self._timeout)
 
     def execute_ordered(self, statement: Executable, /, **parameters: Any) -> Rows:
-        """Like `execute`, but make PostgreSQL use the index that has the statement's order.
+        """Like `execute`, but make PostgreSQL use the index that matches the statement's ORDER BY.
 
-        An index that is full of dead entries looks empty in the statistics, so PostgreSQL might prefer to read it.
+        Otherwise it might choose another index that is full of dead entries, and so looks empty in the statistics.
         """
         with self._connection.transaction(timeout=self._timeout) as connection:
             connection.execute(configure_transaction())
@@ -395,7 +404,7 @@ class JobStore:
         """Like `execute`, but return ``None`` instead of waiting for another transaction."""
         with self._connection.transaction(timeout=self._timeout) as connection:
             try:
-                # An error that ended the transaction would also cost the connection.
+                # Use a savepoint: the private connection is closed if an error ends its transaction.
                 with standard_errors(connection.dialect), connection.begin_nested():
                     before = connection.scalar(set_lock_timeout(), {"limit": BRIEF_LOCK_TIMEOUT})
                     rows = connection.execute(statement, parameters).all()
@@ -448,7 +457,7 @@ class JobStore:
         return self._update_each("claim", ids, claim, len(ids))
 
     def _load_claims(self, rows: Rows) -> tuple[list[Claim], dict[Claim, Exception]]:
-        """Return a claim for each row, and the errors of those whose payload could not be decoded."""
+        """Return a claim for each row, and the error for each payload that could not be decoded."""
         claims: list[Claim] = []
         errors: dict[Claim, Exception] = {}
         decode, worker = self.decode, self._worker
@@ -483,7 +492,10 @@ class JobStore:
         return self._update_each("claim", ids, claim, request.want)
 
     def _sweep(self, action: str, update: _Builder, select: _Builder, limit: int, **parameters: Any) -> Rows:
-        """Update up to *limit* jobs that the database selects: all at once, or individually if one is rejected."""
+        """Run *update* on up to *limit* jobs, such as the jobs with an expired lease, in one statement.
+
+        If the database rejects a row, find the jobs with *select* and update them one at a time.
+        """
         execute = partial(self.execute_ordered, **parameters)
         try:
             return execute(update(), chunk_size=limit)
@@ -502,7 +514,7 @@ class JobStore:
         except DBAPIError as error:
             if not is_row_rejected(error):
                 raise
-        latest = {claim.id: claim for claim in claims}  # only the latest claim of a job can hold it
+        latest = {claim.id: claim for claim in claims}  # only the latest claim of a job can own it
         return self._update_each(action, latest, lambda id_: update([latest[id_]]), len(latest))
 
     def _update_each(self, action: str, ids: Iterable[UUID], update: Callable[[UUID], Rows], limit: int) -> list[Any]:
@@ -521,7 +533,10 @@ class JobStore:
 
 
 def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:
-    """Return the position of a job in the index. A timestamp in the year 1 may have been clamped."""
+    """Return the position of a job in the index of ready jobs.
+
+    A timestamp in the year 1 may stand for an earlier value, such as ``-infinity``, so its position is `START`.
+    """
     return (available_at, job_id) if available_at.year > 1 else START
 
 
@@ -545,9 +560,9 @@ def _fence(claim: Claim) -> dict[str, Any]:
 
 
 def _prepare_settle(settlements: Sequence[Settlement], *, claim: bool = False) -> tuple[Executable, dict[str, Any]]:
-    """Return the cheapest statement that writes *settlements* and, if *claim*, claims jobs, with its outcome arrays.
+    """Return the cheapest statement that writes *settlements* and, if *claim*, claims jobs, and its parameters.
 
-    Sort `SUCCESS` outcomes last: most arrays omit trailing ones.
+    The caller should sort `SUCCESS` outcomes last, because most parameter arrays leave out the trailing successes.
     """
     outcomes = [settlement.outcome for settlement in settlements]
     while outcomes and outcomes[-1] is SUCCESS:

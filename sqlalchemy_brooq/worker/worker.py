@@ -233,7 +233,7 @@ class Worker:
             self._executor.drain(self._config.shutdown_grace.total_seconds(), INTERRUPT_TIMEOUT)
 
     def abandon(self) -> bool:
-        """Give up on the handlers that are running after `drain`, and return whether there were any.
+        """Abandon the handlers that are still running after `drain`, and return whether there were any.
 
         Their results are ignored from now on, but their leases are renewed until `stop`.
         """
@@ -257,7 +257,7 @@ class Worker:
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
             if self.abandon():
                 self._settle_abandoned(exiting=self._exit_timer is not None and self._exit_timer.wait_for_cleanup())
-            # This includes the handlers that were given up earlier, after a timeout or a lost lease.
+            # This includes the handlers that were abandoned earlier, after a timeout or a lost lease.
             abandoned = len({attempt for attempt in running if attempt.is_abandoned}.union(self._abandoned))
             unwritten = self._flush()
             self._presence.withdraw()
@@ -323,7 +323,7 @@ class Worker:
             connection.detach_after_fork()
 
     def _jobs_left(self) -> bool:
-        """Return whether a burst has jobs to wait for. If so, wake the services that can make progress on them."""
+        """Return whether a burst still has jobs to wait for, and wake the services that can process these jobs."""
         fifo = [topic for topic, handler in self._handlers.items() if handler.options.fifo]
         rejected = self._resolver.rejected_hooks()
         parameters = {"topics": list(self._handlers), "fifo_topics": fifo, "rejected_hooks": rejected}
@@ -390,7 +390,7 @@ class StopReport:
     abandoned: int
     """The number of handlers that were still running, including those that had timed out or lost their lease.
 
-    The jobs that these handlers still held run again, at the latest once their leases expire. The attempt of a hung
+    The jobs that these handlers still owned run again, at the latest once their leases expire. The attempt of a hung
     handler counts as failed.
     """
     unwritten: int
@@ -417,7 +417,7 @@ class Health:
     worker: str
     """The worker's name, as stored in ``locked_by``."""
     leases: int
-    """The number of jobs held: prefetched, running, or waiting for their outcome to be written."""
+    """The number of claimed jobs: prefetched, running, or waiting for their outcome to be written."""
     slots: int
     """The number of handlers that may run concurrently."""
     hung: int

@@ -19,16 +19,19 @@ from sqlalchemy_brooq.worker.claiming.timing import TimeBudget, earliest, is_due
 from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_time
 
 MAX_VISITED_KEYS: Final = 400
-"""How many keys a walk visits in a row. It bounds the time for which the topic is locked."""
+"""How many keys a walk (see `KeyRotation`) visits in one range before it stops.
+
+This bounds the time for which the topic is locked.
+"""
 LONG_WALK_SHARE: Final = 0.3
-"""The share of the time for the walks that give up after so many keys."""
+"""The share of the dispatcher's time for the walks that stop at `MAX_VISITED_KEYS`."""
 MAX_WALK_DELAY: Final = 0.1
 MAX_RECENT_KEYS: Final = 100
-"""How many of the keys that were served last are revisited between such walks."""
+"""How many of the most recently served keys a claim looks at while the time for long walks is used up."""
 MAX_UNKEYED_JOBS: Final = 250
 """How many jobs without a key are looked up in advance."""
 UNKEYED_SEARCH_SHARE: Final = 0.03
-"""The share of the time that looking them up may take. No index has only the jobs without a key."""
+"""The share of the dispatcher's time for looking up jobs without a key, which may read the whole backlog."""
 MAX_UNKEYED_SEARCH_DELAY: Final = 20.0
 MIN_KEY, MAX_KEY = -(2**63), 2**63 - 1
 """The range of the hashes of keys."""
@@ -63,16 +66,16 @@ class KeyRotation:
         self.max_unkeyed = MAX_UNKEYED_JOBS
         self.unkeyed_searches = TimeBudget(UNKEYED_SEARCH_SHARE, MAX_UNKEYED_SEARCH_DELAY)
         self.continue_at: float | None = None
-        """When to select again, because the latest selection may have overlooked jobs, or a key becomes free."""
+        """The monotonic time for the next claim: when a key becomes free, or the search for jobs may continue."""
         self._has_changed = True  # whether a key may have become free since the latest selection
         self._selected: dict[UUID, Any] = {}  # the group of each job in the latest selection
         self._selected_at = 0.0  # on the database's clock
         self._next_free_at: float | None = None  # when the next blocked key is free, on the same clock
-        self._clock_offset = 0.0  # converts such a time to a monotonic one
-        self._unvisited: dict[int, int] = {}  # by priority, how many hashes remain to be visited since a change
+        self._clock_offset = 0.0  # added to a time on the database's clock, it gives a monotonic time
+        self._unvisited: dict[int, int] = {}  # by priority, how much of the hash range is unvisited since a change
 
     def mark_changed(self) -> None:
-        """Look at every key again."""
+        """Note that any key may have become able to start a job, so that walks continue until all were visited."""
         self._has_changed = True
 
     def search_unkeyed(self, execute: Callable[..., Rows]) -> None:
@@ -115,7 +118,8 @@ class KeyRotation:
         served = dict.fromkeys((group.priority, group.key) for _, group in selected)
         cursors.update((group.priority, group.key) for _, group in selected)
         self._recent = [*(each for each in self._recent if each not in served), *served][-MAX_RECENT_KEYS:]
-        # Where the walk gave up and all that it found was selected, continue after the last key that it visited.
+        # A walk stops after max_keys keys. Unless jobs of that priority were left over for lack of slots, move the
+        # cursor to the last visited key, so that the next walk continues with the keys behind it.
         for priority in stops.keys() - {group.priority for _, group in postponed}:
             now = time.monotonic()
             self._long_walks.spend(now - started_at, now)
@@ -126,7 +130,7 @@ class KeyRotation:
         return list(self._selected)
 
     def spend_tokens(self, connection: Connection, claimed: Rows) -> None:
-        """Charge the keys for those jobs of the latest selection that were *claimed*."""
+        """Take one rate limit token from the key of each *claimed* job of the latest selection."""
         if (bucket := self.bucket) is None or not claimed:
             return
         charged_at = charge_time(claimed, self._selected_at)
@@ -161,13 +165,19 @@ class KeyRotation:
         }
 
     def _start_at_oldest(self, connection: Connection, parameters: dict[str, Any]) -> None:
-        """Put each cursor before the key with the oldest job that can start, among the first few hundred keys."""
+        """Start the rotation of each priority at the key that has the oldest job that can start.
+
+        Only the first `MAX_VISITED_KEYS` keys after the current cursor are compared.
+        """
         groups, _ = self._find_groups(connection, parameters | {"want": MAX_VISITED_KEYS, "key_limit": 1}, is_walk=True)
         for group in sorted((group for group in groups if group.ids), key=lambda group: group.ids[0], reverse=True):
             self.cursors[group.priority] = group.key - 1
 
     def _find_groups(self, connection: Connection, parameters: dict[str, Any], *, is_walk: bool) -> tuple[Rows, Any]:
-        """Return the groups of jobs that may start, and the row that has ``now`` and ``next_free_at``."""
+        """Return the jobs that may start, as one row per priority and key, and a row with the database's times.
+
+        The times are ``now`` and ``next_free_at``. See `limits_sql.keyed_groups` for all columns.
+        """
         min_priority = parameters["min_priority"]
         parameters = parameters | self.search_parameters(parameters["want"], min_priority, is_walk=is_walk)
         rows = connection.execute(self._keyed_groups, parameters).all()
@@ -190,9 +200,10 @@ class KeyRotation:
         return min(slots, max(1, self.bucket.tokens(_spent_until(group, self.bucket), self._selected_at)))
 
     def _rank(self, groups: Rows, cursors: Mapping[int, int]) -> tuple[list[tuple[UUID, Any]], dict[int, int]]:
-        """Return (id, group) of the jobs in the order to serve them, and by priority where the search gave up.
+        """Return the jobs as (id, group) in the order to serve them, and the key at which each walk has stopped.
 
-        Within a priority, every key's first job comes before any second one.
+        Within a priority, the first job of every key comes before any key's second job. The stops are by priority, and
+        only for the walks that have reached ``max_keys``.
         """
         ranked = []
         stops: dict[int, int] = {}
@@ -209,15 +220,18 @@ class KeyRotation:
 
 
 def _position(priority: int, key: int, cursors: Mapping[int, int]) -> tuple[int, bool, int]:
-    """Return the sort key for the order of the rotation: by priority, and then from its cursor round to the cursor."""
+    """Return the sort key of the rotation: highest priority first, then the keys after the cursor, then the rest."""
     return -priority, key <= cursors[priority], key
 
 
 def _distance(start: int, end: int) -> int:
-    """Return how many hashes follow *start* up to *end*. The rotation wraps around, so equal ones mean a full turn."""
+    """Return the distance from the hash *start* to the hash *end*, wrapping around. Equal hashes are a full turn."""
     return end - start if end > start else end - start + KEY_COUNT
 
 
 def _spent_until(group: Any, bucket: TokenBucket) -> float:
-    """Return the state of a key's bucket. It starts with a single token when a hold ends."""
+    """Return the ``spent_until`` of a key's `TokenBucket`, which is one token before the time the key is free.
+
+    So a key has exactly one token when its hold ends. A key without a stored row has a full bucket.
+    """
     return 0.0 if group.free_at is None else float(group.free_at) - bucket.interval

@@ -1,7 +1,7 @@
 """Concurrency limits, rate limits and FIFO order: which jobs of a limited topic may start, and when to try again.
 
 Limits that span workers are enforced under a lock on the topic's row (see ``db/sql/limits.py``). They count the jobs
-that hold a lease, so there is no counter that a crash could leave wrong. The state in this module only decides when
+that have a lease, so there is no counter that a crash could leave wrong. The state in this module only decides when
 and where to look.
 
 An override can give limits to any topic while the worker runs. The topic then gets a new `LimitedTopic`.
@@ -30,18 +30,30 @@ from sqlalchemy_brooq.worker.claiming.tokenbucket import TokenBucket, charge_tim
 from sqlalchemy_brooq.worker.store import Backlog, Overrides
 
 MIN_LOCK_RETRY_DELAY: Final = 0.002
-"""Seconds by which the delay between the tries for a topic's lock grows. The second try follows at once."""
+"""The step, in seconds, by which the maximum delay grows each time another worker has the topic's lock.
+
+The first retry follows at once.
+"""
 MAX_LOCK_RETRIES: Final = 10
-"""For how many of these tries, which take about 50 ms in all, no job of a lower priority gets the free slots."""
+"""For how many retries of a topic's lock the free slots are kept from jobs of a lower priority.
+
+These retries take about 50 ms in all.
+"""
 LOCKED_JOB_DELAY: Final = 0.05
 """Seconds before retrying a claim that has skipped locked jobs."""
 CHECK_INTERVAL: Final = 0.5
-"""Seconds between checks while a limit holds jobs back. No notification tells of a slot that was freed elsewhere."""
+"""Seconds between status checks of the limited topics that have ready jobs.
+
+Polling is needed because no notification is sent when a job ends in another worker.
+"""
 CHECK_SHARE: Final = 0.2
-"""The share of the time that these checks may take."""
+"""The share of the dispatcher's time that the status checks may take."""
 MAX_CHECK_DELAY: Final = 2.0
 FALLBACK_INTERVAL: Final = 5.0
-"""Seconds between fallback claims, each for one unchanged topic, because a check does not see a deleted job."""
+"""Seconds between claims for a topic whose status has not changed, one topic at a time.
+
+The status misses some changes, such as the deletion of the job that blocked a FIFO key.
+"""
 
 LOCK_TOPIC: Final = limits_sql.lock_topic()
 SPEND_TOKENS: Final = limits_sql.spend_tokens()
@@ -89,7 +101,7 @@ class LimitedTopics:
 
     @property
     def check_at(self) -> float | None:
-        """When `check` has something to do."""
+        """When the next `check` is due; ``None`` if no limited topic is known to have ready jobs."""
         return max(self._check_at, self._checks.allowed_at) if self._statuses else None
 
     def has_work(self) -> bool:
@@ -119,7 +131,10 @@ class LimitedTopics:
         return changed
 
     def notify(self, names: Iterable[str], until: float) -> None:
-        """Note that jobs were enqueued for these topics, and that more may follow without a notification."""
+        """Note that jobs were enqueued for the topics *names*, so that their status has to be checked again.
+
+        Producers throttle their notifications, so further jobs may arrive unannounced up to the time *until*.
+        """
         with self._lock:
             for name in self._topics.keys() & names:
                 self._notified_until[name] = until
@@ -127,7 +142,7 @@ class LimitedTopics:
                     self._statuses[name] = None
 
     def update(self, ready: Collection[str], *, complete: bool) -> None:
-        """Note the topics in which a search has found *ready* jobs. If it was *complete*, the others have none."""
+        """Note the topics in which a search has found *ready* jobs. After a *complete* search, forget the rest."""
         with self._lock:
             if complete:
                 self._statuses = {name: status for name, status in self._statuses.items() if name in ready}
@@ -166,9 +181,10 @@ class LimitedTopics:
                     self._topics[name].mark_changed()
 
     def claimable(self, backlogs: Sequence[Backlog], now: float) -> list[Backlog]:
-        """Return *backlogs* without those of the limited topics that are not worth a claim now.
+        """Return *backlogs*, leaving out the limited topics for which no claim is due.
 
-        A topic can be worth a claim before a search has found its jobs, such as when a hold ends. It then comes last.
+        A limited topic whose claim is due before a search has found its jobs, as when a hold ends, is added at the
+        lowest priority. While a topic waits for its lock, the backlogs of a lower priority are left out.
         """
         claimable = []
         min_priority = PRIORITIES[0]
@@ -189,7 +205,7 @@ class LimitedTopics:
             return earliest(*(at for topic in self._topics.values() if not is_due(at := topic.due_at, now)))
 
     def end_claim(self, name: str, *, again: bool) -> None:
-        """Move the topic *name* behind the others, and request another claim if *again*."""
+        """Note that a claim for the topic *name* has ended, making it the last in turn. With *again*, claim again."""
         with self._lock:
             topic = self._topics[name] = self._topics.pop(name)
         if again:
@@ -252,7 +268,11 @@ class LimitedTopic:
         return 0 < self._lock_failures <= MAX_LOCK_RETRIES
 
     def is_worth_claim(self, priority: int, now: float) -> bool:
-        """Return whether to claim the jobs of *priority*: a claim is due, or the latest one has left them out."""
+        """Return whether to claim the ready jobs of *priority* now.
+
+        That is the case if a claim is due, or if the latest claim has left out this priority (see `min_priority`) and
+        the rate limit allows another claim.
+        """
         return is_due(self._refilled_at if priority < self.min_priority else self.due_at, now)
 
     def request_claim(self, at: float | None = 0.0) -> None:
@@ -270,7 +290,7 @@ class LimitedTopic:
         self._requested_at = None
 
     def prepare(self, execute: Callable[..., Rows]) -> None:
-        """Run the statement that can be slow, and therefore precedes the lock."""
+        """Look up the jobs without a key. That can be slow, so it is done before the topic is locked."""
         if self.keys is not None:
             self.keys.search_unkeyed(execute)
 

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE, Backlog, ClaimRequest,
 STOP_TIMEOUT: Final = 1.0
 """Seconds that `ClaimPlanner.stop` waits for a claim in progress."""
 MAX_LIMITED_CHUNK_SIZE: Final = 100
-"""The maximum number of jobs in a claim for a limited topic, which keeps other workers waiting."""
+"""The maximum number of jobs in a claim for a limited topic. Other workers wait for the topic's lock meanwhile."""
 
 
 class Capacity(NamedTuple):
@@ -75,7 +75,7 @@ class _Plan(NamedTuple):
     candidates: Sequence[Backlog] = ()
     """The backlogs that could be served, in order. If the first has limits, the claim is for its topic alone."""
     backlogs: Sequence[Backlog] = ()
-    """Those of them that a claim for the topics without limits serves."""
+    """The candidates that the claim takes jobs from, if it is for topics without limits."""
     equal_shares: bool = False
 
 
@@ -104,7 +104,7 @@ class ClaimPlanner:
         self._is_stopped = not topics
         self.claim_in_progress = False
         self._slots_to_fill = 0  # the free slots that the latest claim was meant for
-        self._unfilled_slots = 0  # those of them that it got no job for
+        self._unfilled_slots = 0  # how many of these slots the claim has left empty
         self._next_in_line: set[Backlog] = set()  # the backlogs to which these slots are offered
 
     # The dispatcher's iteration
@@ -202,14 +202,17 @@ class ClaimPlanner:
             self._limited.notify(self._topics, time.monotonic())
 
     def rewind(self, claims: Iterable[Claim]) -> None:
-        """Let the next claim find jobs that are being returned, so that they keep their place in the order."""
+        """Let the next claim find jobs that are being released, by moving the cursors back to them."""
         with self._condition:
             for claim in claims:
                 cursor = to_cursor(claim.available_at, claim.id)
                 self._round_robin.update({Backlog(claim.priority, claim.topic): cursor}, complete=False)
 
     def note_jobs_ending(self, topics: Iterable[str]) -> None:
-        """Note that outcomes of *topics* are about to be written, so that a limited topic can keep their slots."""
+        """Note that outcomes of *topics* are about to be written, so that a limited topic can refill the slots.
+
+        Its next claim is then due in the same iteration, before other topics take these slots.
+        """
         self._limited.note_jobs_ended(topics)
 
     def stop(self) -> None:
@@ -225,12 +228,13 @@ class ClaimPlanner:
         candidates = [each for each in claimable if capacity.room_for(each.topic, self._limited) > 0]
         if not candidates:
             return _Plan(_State.NOTIFIED if self._can_claim_before_search(capacity) else _State.IDLE)
-        # A limited topic with very short jobs is always worth another claim. The others get the slots that it has left.
+        # Offer the slots that the latest claim left empty to the other backlogs first. Otherwise a limited topic with
+        # very short jobs, which is always due for another claim, would starve them.
         if self._is_refill(candidates) and not self._next_in_line.issuperset(candidates):
             candidates = [each for each in candidates if each in self._next_in_line]
             capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
         limited = next((each for each in candidates if each.topic in self._limited), None)
-        if limited == candidates[0]:  # nothing is prefetched while it waits for a slot, or it might never get one
+        if limited == candidates[0]:  # prefetch nothing, or the limited topic might never get a slot
             want = min(capacity.room(), capacity.room_for(limited.topic, self._limited), MAX_LIMITED_CHUNK_SIZE)
             return _Plan(_State.READY if want else _State.FULL, want, candidates)
         min_priority = PRIORITIES[0] if limited is None else limited.priority
@@ -297,7 +301,7 @@ class ClaimPlanner:
         self._searches.finish(search, result, now)
         self._unfilled_slots = 0
         if not self._round_robin.backlogs(self._limited):
-            self._prefetch.end_streak()  # the new jobs may be slow ones that another worker has returned
+            self._prefetch.end_streak()  # the new jobs may be slow ones that another worker has released
         is_full_search = search.since is None
         limited = {backlog.topic for backlog in result.backlogs if backlog.topic in self._limited}
         self._limited.update(limited, complete=is_full_search)

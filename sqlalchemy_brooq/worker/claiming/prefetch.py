@@ -1,7 +1,8 @@
 """How many jobs a worker claims before a slot is free, and of which topics.
 
-Prefetching is a bet that the next jobs are like the previous ones. A worker therefore has to earn it with a *streak* of
-ordinary jobs, and starts over whenever something else happens. A lost bet then affects only a few jobs.
+Prefetching assumes that the next jobs are like the previous ones. The amount therefore grows with the *streak*: the
+number of consecutive jobs that had the same priority and were allowed to wait (see `AutoPrefetch.may_wait`). Any other
+job resets the streak, so a change in the workload delays only a few jobs.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ TARGET_WAIT: Final = 0.1
 A busy host makes a small job take tens of milliseconds, and a claim should still get several of them.
 """
 MAX_WAIT: Final = 1.0
-"""Seconds after which such a job is returned if it has not started."""
+"""Seconds after which an automatically prefetched job is released if it has not started."""
 STREAK_PER_JOB: Final = 8
-"""How many jobs of a streak earn one prefetched job."""
+"""How many jobs of a streak allow one prefetched job. A streak of 80 jobs allows ten."""
 MAX_JOBS: Final = 64
 """The most jobs that are prefetched automatically."""
 MAX_JOB_SIZE: Final = 2**16
-"""The most characters of JSON in such a job, so that all of them have at most 4 MB."""
+"""The maximum size of an automatically prefetched job, in characters of JSON. `MAX_JOBS` such jobs take 4 MB."""
 MAX_SAMPLES: Final = 20
-"""The number of runs after which a topic's average becomes a moving one."""
+"""The number of runs after which a topic's mean run time becomes an exponential moving average."""
 MIN_RUN_TIME: Final = 1e-6
 
 
@@ -39,12 +40,12 @@ class LocalJob(Protocol):
 
 
 class Prefetch:
-    """A fixed number of jobs may wait for a slot, of any topic and for any length of time."""
+    """The policy for a numeric ``prefetch``: that many jobs may wait for a slot, of any topic and for any time."""
 
     max_wait: float | None = None
-    """Seconds after which a waiting job is returned, if there is a limit."""
+    """Seconds after which a waiting job is released, if there is a limit."""
     equal_shares = False
-    """Whether a backlog may get no more than its share of a claim that prefetches."""
+    """Whether a claim that prefetches limits each backlog to an equal share, even if other backlogs run out."""
 
     def __init__(self, count: int = 0) -> None:
         self.count = count
@@ -71,7 +72,9 @@ class Prefetch:
 
 
 class AutoPrefetch(Prefetch):
-    """As many jobs may wait as the *slots* are expected to start within `TARGET_WAIT`, and the streak allows.
+    """The policy for ``prefetch="auto"``: claim the jobs that the slots can start within `TARGET_WAIT`.
+
+    The current streak limits the number further.
 
     Args:
         slots: The worker's slots.
@@ -91,7 +94,7 @@ class AutoPrefetch(Prefetch):
         self._priority = 0
 
     def may_wait(self, claim: Claim) -> bool:
-        """Return whether the job is ordinary: it is small, and a crash of the process would only delay it by a lease.
+        """Return whether the job may be prefetched: it is small, and a crash would only delay it by one lease.
 
         A crash requeues every claimed job. That counts towards ``max_requeues``, adds a delay from the second time on,
         and can outlast ``expires_at``.
@@ -102,11 +105,11 @@ class AutoPrefetch(Prefetch):
         return not is_at_risk and state.size <= MAX_JOB_SIZE
 
     def end_streak(self) -> None:
-        """Claim only for free slots, until a new streak has earned more."""
+        """Reset the streak, so that the next claims are only for free slots."""
         self._streak = 0
 
     def observe(self, claim: Claim) -> None:
-        """End the streak unless the job is ordinary and has the same priority. More urgent jobs may follow."""
+        """End the streak if the claimed job must not wait, or if its priority differs from that of the streak."""
         if claim.priority != self._priority or not self.may_wait(claim):
             self._priority = claim.priority
             self.end_streak()
@@ -123,9 +126,11 @@ class AutoPrefetch(Prefetch):
     def plan(
         self, backlogs: Sequence[Backlog], running: Collection[LocalJob], now: float
     ) -> tuple[Sequence[Backlog], int]:
-        """Prefetch from the fast backlogs, unless it is the turn of a slow or unknown one, which needs a free slot.
+        """Return the fast backlogs of the highest priority, and how many of their jobs to prefetch.
 
-        A backlog that is skipped keeps its place in the round robin, so its turn comes with the next claim.
+        A topic is fast if its mean run time is at most `TARGET_WAIT`. Nothing is prefetched if the first backlog is
+        slow or not measured yet, because its jobs need free slots. A slow backlog that is left out keeps its place in
+        the round robin, so its turn comes with the next claim.
         """
         earned = min(self._streak // STREAK_PER_JOB, MAX_JOBS)
         first = backlogs[0]

@@ -14,7 +14,10 @@ from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.worker.store import START, Backlog, Branch, ClaimRequest, Cursor, TopicLimits, to_cursor
 
 SPARE_TOPICS: Final = 8
-"""How many more topics than jobs a request has at one priority, in case other workers have emptied some."""
+"""How many topics a claim scans per priority beyond the number of jobs that it wants.
+
+The spare topics fill the claim if other workers have emptied some of the first topics.
+"""
 
 
 class RoundRobin:
@@ -61,13 +64,13 @@ class RoundRobin:
             share = math.ceil(want / len(peers))
             branches += (Branch(each, share, 0, self._cursors[each]) for each in peers[: want + SPARE_TOPICS])
             if len(peers) > want + SPARE_TOPICS:
-                break  # those that were left out come before any second job or lower priority
+                break  # the omitted backlogs come before any topic's second job, and before lower priorities
             if share < want and not equal_shares:
                 branches += (Branch(each, want - share, share, self._cursors[each]) for each in peers)
         return ClaimRequest(want, branches)
 
     def record(self, request: ClaimRequest, claims: Sequence[Claim]) -> None:
-        """Forget the backlogs that *request* has emptied, and move the others that it served to the end.
+        """Forget the backlogs that *request* has emptied, and move the other served backlogs to the end.
 
         The backlogs of a limited topic stay, because its limits may have kept the claim from taking their jobs.
         """

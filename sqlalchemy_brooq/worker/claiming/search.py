@@ -21,13 +21,19 @@ JITTER: Final = 1.5
 FOLLOW_UP_DELAY: Final = 0.030
 """Seconds from a notification to a second search. Producers do not notify again for commits that follow closely."""
 HANDLER_START_DELAY: Final = 0.001
-"""Seconds that a search leaves to a handler that is about to start. Both need the GIL."""
+"""Seconds by which a search is delayed after a claim, so that it does not compete with the handler for the GIL."""
 COOLDOWN: Final = 0.25
-"""Seconds for which a notification that brings no job delays the next one, so that a job costs a large fleet little."""
+"""Seconds for which an idle worker delays its next search after a *miss*: a notification that gave it no job.
+
+Otherwise every worker of a large fleet would search for every job.
+"""
 MISS_BURST: Final = 3
-"""How many such notifications may come in quick succession before any is delayed."""
+"""How many misses may come in quick succession before the cooldown delays a search."""
 MAX_RESULT_AGE: Final = 0.25
-"""Seconds for which claims rely on a search, and may overlook a more urgent job that came without a notification."""
+"""Seconds for which claims reuse the result of a search.
+
+A more urgent job that arrives without a notification may be overlooked for this long.
+"""
 OVERRIDE_INTERVAL: Final = 1.0
 """The most seconds between two searches while jobs are ready, even if none can start. A search reads the overrides."""
 SEARCH_SHARE: Final = 0.1
@@ -44,7 +50,7 @@ class Search(NamedTuple):
     since: datetime | None
     """The earliest ``available_at`` to look at; ``None`` for a full search."""
     notified: Collection[str]
-    """The topics of the notifications that it follows."""
+    """The topics that were notified since the previous search."""
 
 
 class SearchSchedule:
@@ -64,9 +70,9 @@ class SearchSchedule:
         self._follow_up_at: float | None = None
         self._cooldown_until: float | None = None
         self.single_topic: str | None = None
-        """The topic of a single notification after a quiet period, for which a claim can precede the search.
+        """The topic that may be claimed without a search, because it was the only topic notified after a quiet period.
 
-        Quiet means that no other search is pending, the previous notification has brought a job, and searches are full.
+        Quiet means that no search is pending, no cooldown is in effect, and the latest search was a full search.
         """
 
         self._full_searches = TimeBudget(SEARCH_SHARE, MAX_FULL_SEARCH_DELAY)
@@ -84,7 +90,7 @@ class SearchSchedule:
 
     @property
     def due_before_claim(self) -> float | None:
-        """From when on a claim has to be preceded by a new search."""
+        """The time from which the latest search is outdated, so that a new search must precede the next claim."""
         return earliest(self._poll_at, self._notified_at, self._finished_at + MAX_RESULT_AGE)
 
     @property
@@ -135,13 +141,13 @@ class SearchSchedule:
             self._poll_at = min(self._poll_at, now + result.hold_ends_in)
 
     def fail(self, search: Search, now: float) -> None:
-        """Repeat a search that has failed. A full one may have timed out, so a partial one follows it."""
+        """Schedule a retry of a failed search. A full search may have timed out, so it uses up its time budget."""
         self.search_now()
         if search.since is None:
             self._full_searches.spend(now - search.started_at, now)
 
     def count_miss(self, now: float) -> None:
-        """Count a notification that has not brought a job yet.
+        """Count a miss, a notification that has given this worker no job so far, and extend the cooldown.
 
         Misses are limited like in a token bucket, so occasional ones delay nothing. The jitter spreads the searches of
         a large fleet, so that one of its workers is always about to search.
@@ -152,7 +158,7 @@ class SearchSchedule:
         self._cooldown_until = start + _jittered(COOLDOWN)
 
     def reset_misses(self) -> None:
-        """Follow every notification again, because a claim has found jobs."""
+        """End the cooldown, because a claim has found jobs."""
         self._cooldown_until = None
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 def earliest(*times: float | None) -> float | None:
-    """Return the first of the *times* that are scheduled."""
+    """Return the earliest of *times*, ignoring ``None``."""
     return min((at for at in times if at is not None), default=None)
 
 
@@ -14,9 +14,10 @@ def is_due(at: float | None, now: float) -> bool:
 
 
 class TimeBudget:
-    """Limits a repeated statement to a share of the dispatcher's time, in which no other job can be claimed or settled.
+    """Limits a repeated statement to a share of the dispatcher's time, because no job is claimed while it runs.
 
-    The statements that have one usually take a millisecond, but take seconds if the table has many dead rows.
+    Such a statement usually takes a millisecond, but can take seconds if the table has many dead rows. With a share of
+    0.1, a run of one second is followed by a pause of nine.
 
     Args:
         share: The share of the time, between 0 and 1.

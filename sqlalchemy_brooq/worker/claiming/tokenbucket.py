@@ -10,11 +10,15 @@ from sqlalchemy_brooq.db.connection import Rows
 DEFAULT_BURST_TIME: Final = 0.1
 """The default ``rate_burst``, in seconds' worth of claims."""
 MAX_CHARGE_LAG: Final = 0.01
-"""The most seconds by which the tokens of a claim are backdated, to the time at which it locked its topic."""
+"""The most seconds by which `charge_time` may precede the ``claimed_at`` of a claim."""
 
 
 def charge_time(claimed: Rows, checked_at: float) -> float:
-    """Return the time as of which to charge the *claimed* jobs to a bucket that was read at *checked_at*."""
+    """Return the time at which the *claimed* jobs count as having spent their tokens.
+
+    That is *checked_at*, when the bucket was read, so that the duration of the claim does not lower the rate. If the
+    claim has stalled since, the time is later, so that the next claim cannot follow too closely.
+    """
     return max(checked_at, float(claimed[0].claimed_at.timestamp()) - MAX_CHARGE_LAG)
 
 
@@ -39,5 +43,9 @@ class TokenBucket:
         return max(spent_until, now - self.burst / self._rate) + count / self._rate
 
     def refilled_at(self, spent_until: float) -> float:
-        """Return when to claim again: at a high rate not for each token, but well before the bucket overflows."""
+        """Return when an empty bucket is worth another claim.
+
+        At a low rate, that is when the next token is due. At a high rate, several tokens accrue first, up to half the
+        burst, so that each token does not cost a claim.
+        """
         return spent_until + max(1.0, min(self.burst, self._rate * DEFAULT_BURST_TIME) / 2) / self._rate

@@ -36,7 +36,7 @@ from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 _MAX_CHUNK_CHARS: Final = 2**23
-"""Total length of the results at which a chunk of outcomes is full."""
+"""The total length of the JSON results, in characters, at which a chunk of outcomes is full."""
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all attempts. A single lock is cheaper than creating a lock per job."""
@@ -55,7 +55,7 @@ class Handler:
     """The middleware that matches the topic, outermost first."""
     return_type: ReturnType | None = None
     lock_topic: str | None = None
-    """The topic whose lock and rate limit tokens this topic shares, for an extension."""
+    """The topic whose lock and rate limit this topic uses, if `extension.register` has topics share a limit."""
 
 
 class Stage(Enum):
@@ -91,9 +91,9 @@ class Attempt:
     """The job's ``expires_at``, after which the handler must not start. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
     progressed_at: float = 0.0
-    """When a step or a message was last stored. The time limits count from then."""
+    """When a step or a message was last stored. The timeouts restart at that time."""
     discards_thread: bool = False
-    """Whether the handler may have left its thread in a state that must not reach another job."""
+    """Whether the handler's thread must not run another job, for example after a Celery ``time_limit``."""
     written_progress: Progress | None = None
     interrupted_at: float | None = None
     hung: bool = False
@@ -106,9 +106,9 @@ class Attempt:
     rejections: int = 0
     """How many times the database has rejected the outcome."""
     unconfirmed: dict[JobState, Outcome] | None = None
-    """Outcomes that were sent without a response. One of them may have been written."""
+    """The outcomes that were sent but not confirmed, by the state that they set. One may have been committed."""
     fenced_out: bool = False
-    """Whether the fence rejected the attempt's transaction."""
+    """Whether the attempt's transaction was rolled back because the claim no longer owned the job."""
     transaction_failed: bool = False
     """Whether the attempt's transaction failed outside of the handler, or a statement for its steps failed.
 
@@ -117,8 +117,8 @@ class Attempt:
     # The task or thread that receives an interruption. If both are None, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
     _thread: InterruptibleThread | None = None
-    # The connection of the attempt's transaction is in the first field while application code uses it, and in the
-    # second while the worker waits for a response.
+    # The connection of the attempt's transaction is in _handler_connection while application code uses it, and in
+    # _watched_connection while the worker waits for the response to one of its own statements.
     _handler_connection: Abortable | None = None
     _watched_connection: Abortable | None = None
     _watched_since: float = 0.0
@@ -135,7 +135,10 @@ class Attempt:
         return self.stage is Stage.SETTLING or self.stage is Stage.FINISHED
 
     def start(self) -> bool:
-        """Mark the attempt as running. Return False if it was concluded or expired, or may have lost its lease."""
+        """Mark the attempt as running, and return whether its handler may start.
+
+        It may not if the outcome is already decided, the job has expired, or the lease may have ended.
+        """
         with _lock:
             now = time.monotonic()
             if self._is_decided or now >= self.start_by or now >= self.lease_end:
@@ -145,12 +148,12 @@ class Attempt:
             return True
 
     def start_connecting(self) -> None:
-        """Note that the handler will be called once it has a connection."""
+        """Note that a transactional handler is waiting for a connection from the pool, and has not been called."""
         with _lock:
             self.connecting = not self._is_decided
 
     def finish_connecting(self) -> bool:
-        """Restart the timeouts now that the handler has a connection. Return False if the attempt was given up."""
+        """Restart the timeouts now that the handler has a connection. Return False if it was abandoned meanwhile."""
         with _lock:
             if self.connecting and self._is_decided:
                 return False
@@ -184,11 +187,14 @@ class Attempt:
         return outcome
 
     def interrupt(self, cause: Interruption) -> bool:
-        """Ask the handler to stop. Return False if the attempt is already concluded."""
+        """Ask the handler to stop. Return False if the outcome is already decided."""
         return self._interrupt(cause, abandon=False)
 
     def abandon(self, cause: Interruption) -> bool:
-        """Interrupt the handler and `begin_settling` the attempt without waiting for it."""
+        """Interrupt the handler and ignore its result from now on. Return False if the outcome is already decided.
+
+        After True, the caller decides the outcome, as after `begin_settling`. The handler may keep running.
+        """
         return self._interrupt(cause, abandon=True)
 
     def abandon_if_connecting(self, cause: Interruption) -> bool:
@@ -317,7 +323,7 @@ class Attempt:
 
 
 class InterruptibleThread:
-    """The current thread, in which other threads can raise an exception."""
+    """A handle on the thread that creates it, with which other threads can raise an exception in that thread."""
 
     def __init__(self) -> None:
         self.accepts_exceptions = True
@@ -340,13 +346,13 @@ class InterruptibleThread:
 
 
 class AttemptTracker:
-    """The attempts whose leases a worker holds: waiting, running, or with an unwritten outcome.
+    """The attempts whose jobs a worker owns: waiting, running, or with an unwritten outcome.
 
     Args:
         worker: The worker's name, as stored in ``locked_by``.
         reporter: Is notified when an attempt finishes.
         dispatcher: Is woken when an outcome is ready to be written.
-        resolver: Is woken when a committed outcome may release a blocked job, or needs a failure hook.
+        resolver: Is woken when a committed outcome may unblock a child, or needs a failure hook.
         limited: The topics with limits. Is told when an attempt finishes, because its topic may have room again.
     """
 
@@ -366,11 +372,14 @@ class AttemptTracker:
         self.is_stopping = False
         """Whether the worker's grace period has begun."""
         self.recycling: threading.Event | None = None
-        """Setting it has the process exit once its running jobs have ended. ``None`` if handlers may not do that."""
+        """An event that makes the process exit once its running jobs have ended, so that it can be replaced.
+
+        ``None`` unless the handlers of an extension may request that; see `RunOptions.is_recyclable`.
+        """
         self._resolver = resolver
         self._limited = limited
         self._lock = threading.Lock()
-        # An ordered set. It is not keyed by job ID, because a worker may hold two attempts at the same job.
+        # An ordered set. It is not keyed by job ID, because a worker may have two attempts at the same job.
         self._attempts: dict[Attempt, None] = {}
 
     def __len__(self) -> int:
@@ -399,12 +408,12 @@ class AttemptTracker:
         self._resolver.set()
 
     def settle(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Pass the outcome of a concluded attempt to the dispatcher."""
+        """Buffer *outcome* for the dispatcher to write. The caller has won `Attempt.begin_settling` or `abandon`."""
         attempt.outcome = attempt.add_details(outcome)
         self.outcomes.put(attempt)
 
     def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
-        """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
+        """Like `settle`, with the outcome that the retry policy gives *error*. A retry waits at least *min_delay*."""
         claim, options = attempt.claim, attempt.handler.options
         outcome = (
             retry.permanent_failure(error)
@@ -416,22 +425,22 @@ class AttemptTracker:
         self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
 
     def release(self, attempt: Attempt, outcome: Outcome = RELEASED) -> None:
-        """Requeue an attempt whose handler has not started, unless it is already concluded."""
+        """Release a job whose handler has not started, unless the outcome of its attempt is already decided."""
         if attempt.begin_settling():
             self.settle(attempt, outcome)
 
     def on_lease_lost(self, attempt: Attempt) -> None:
-        """Interrupt the handler and drop the attempt without writing an outcome."""
+        """Abandon the handler, and stop tracking the attempt without writing an outcome."""
         if attempt.abandon(LeaseLost(f"lost the lease on {attempt.claim.topic} {attempt.claim.id}")):
             self.mark_lost(attempt)
 
     def mark_lost(self, attempt: Attempt) -> None:
-        """Finish a concluded attempt that no longer holds its job."""
+        """Stop tracking an attempt whose claim no longer owns the job, and report the lost lease."""
         self.remove([attempt])
         self.reporter.lost(attempt.claim)
 
     def mark_written(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Finish an attempt whose outcome was committed."""
+        """Stop tracking an attempt whose *outcome* was committed, and report that outcome."""
         self.remove([attempt])
         self.reporter.settled_all([(attempt.claim, outcome)])
 
@@ -462,7 +471,7 @@ class OutcomeBuffer:
         self._delayed.extend((due_at, attempt) for attempt in attempts)
 
     def take(self, now: float) -> list[Attempt]:
-        """Remove and return the next chunk."""
+        """Remove and return as many due attempts as one statement may settle."""
         if self._delayed:
             self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
             self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]

@@ -103,13 +103,13 @@ class EventReporter:
         _log_event(Event.CANCELED, job, job.attempts, error)
 
     def released(self, jobs: Sequence[ReapedJob]) -> None:
-        """Report jobs that were requeued because the response to their claim was lost."""
+        """Report jobs that were released because the response to their claim was lost."""
         for topic, count in self._requeued(jobs, "response_lost").items():
             extra = {"brooq_event": LogEvent.RESPONSE_LOST.value, "topic": topic, "count": count}
             log.warning("%s: requeued %d after the response to a claim was lost", topic, count, extra=extra)
 
     def lost(self, claim: Claim) -> None:
-        """Report a claim that no longer holds its job."""
+        """Report a claim that no longer owns its job."""
         self._metrics.settled.labels(claim.topic, OutcomeLabel.LOST).inc()
         message = "lease lost: %s: the job was canceled, its lease expired, or its row was modified"
         log_attempt(logging.WARNING, LogEvent.LEASE_LOST, claim, message)
@@ -119,7 +119,10 @@ class EventReporter:
         log_attempt(logging.ERROR, LogEvent.HANDLER_RAISED, claim, "%s raised", error=error, traceback=trace)
 
     def step_raised(self, claim: Claim, name: str, error: BaseException) -> None:
-        """Report an exception of a step that the attempt does not end with, so that middleware would not see it."""
+        """Report a step's exception that is not the error of the attempt, and that middleware therefore never sees.
+
+        Examples are the final failure of a step, and the second of two concurrent steps that fail.
+        """
         for listener in claim_state(claim).step_listeners:
             listener(name, error)
         if isinstance(error, PayloadMismatch):  # its cause may quote the payload
@@ -189,7 +192,7 @@ class EventReporter:
         self._finished.append((claim.topic, seconds))
 
     def flush(self) -> None:
-        """Update the handler metrics. Doing this once per batch saves taking several locks per job."""
+        """Update the handler metrics. Doing this for many jobs at once saves taking several locks per job."""
         # Drain the finished handlers first, so that the gauge never goes negative.
         finished = list(_drain(self._finished))
         busy = Counter(_drain(self._started))

@@ -44,7 +44,7 @@ class Executor:
         prefetch: Decides how many attempts may wait for a slot. By default, none may.
         max_memory: Resident memory of the process, in bytes, above which no further attempt starts.
         async_topics: The topics whose jobs cannot start while the event loop is blocked.
-        burst: Run each job that has lost its worker repeatedly alone, so that another crash affects no other job.
+        burst: Run a job alone if its worker has died repeatedly, so that another crash affects no other job.
     """
 
     def __init__(
@@ -78,9 +78,9 @@ class Executor:
         self._waiting: deque[Attempt] = deque()
         self._running: dict[Attempt, None] = {}
         # Async attempts that have a slot, but that the event loop has not reached. The thread that pops an attempt
-        # must run or requeue it.
+        # must run or release it.
         self._unstarted: dict[Attempt, bool] = {}
-        self._holding: list[Attempt] = []  # attempts whose outcome holds a topic, and may not be written yet
+        self._holding: list[Attempt] = []  # attempts that raised Snooze(hold="topic"), until that is written
         self._admitting = True
         self._halted = False
         self._forced = False
@@ -88,7 +88,7 @@ class Executor:
         self._waits_for_abandoned = True
         self._closed = False
         self.quota = sys.maxsize
-        """How many more attempts may be submitted in total."""
+        """How many more attempts the worker may run before it reaches ``--max-jobs``."""
         self.exceeded_memory: int | None = None
         """The resident memory in bytes, once it has exceeded *max_memory*."""
 
@@ -112,7 +112,7 @@ class Executor:
             return Capacity(self.slots, tuple(self._running), tuple(self._waiting), quota, unavailable)
 
     def running(self) -> list[Attempt]:
-        """Return the attempts whose handlers are running, including those that were given up."""
+        """Return the attempts whose handlers are running, including abandoned handlers."""
         with self._condition:
             return list(self._running)
 
@@ -121,7 +121,7 @@ class Executor:
         return [attempt for attempt in self.running() if attempt not in self._unstarted]
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
-        """Run newly claimed attempts as soon as slots are free. Requeue the ones that must not wait or start."""
+        """Run newly claimed attempts as soon as slots are free. Release the jobs that must not wait or start."""
         now = time.monotonic()
         for attempt in attempts:
             attempt.submitted_at = now
@@ -136,7 +136,7 @@ class Executor:
         self._launch(admitted)
 
     def start_isolated(self) -> None:
-        """Start an attempt that must run alone, if the outcomes of all others have been written by now."""
+        """In a burst, start the waiting attempt that must run alone, once all other outcomes have been written."""
         with self._condition:
             admitted = self._admit()
         self._launch(admitted)
@@ -164,7 +164,7 @@ class Executor:
             self._admitting = False
 
     def halt(self, cause: Shutdown) -> None:
-        """Requeue every job whose handler has not been called, even if it has a slot. Running handlers continue."""
+        """Release every job whose handler has not been called, even if it has a slot. Running handlers continue."""
         with self._condition:
             self._admitting, self._halted = False, True
         self.release_waiting()
@@ -173,12 +173,12 @@ class Executor:
                 self._tracker.settle(attempt, RELEASED)
 
     def prepare_for_kill(self) -> None:
-        """Start no more attempts, and keep `drain` from waiting for the attempts that were given up."""
+        """Start no more attempts, and keep `drain` from waiting for abandoned handlers."""
         with self._condition:
             self._admitting = self._waits_for_abandoned = False
 
     def release_waiting(self) -> None:
-        """Requeue the attempts that are waiting for a slot."""
+        """Release the attempts that are waiting for a slot."""
         with self._condition:
             waiting = list(self._waiting)
             self._waiting.clear()
@@ -186,7 +186,7 @@ class Executor:
             self._tracker.release(attempt)
 
     def release_overdue(self, now: float) -> None:
-        """Requeue the attempts that have waited too long for a slot, so that another worker can run them."""
+        """Release the attempts that have waited too long for a slot, so that another worker can run them."""
         if (max_wait := self.prefetch.max_wait) is None:
             return
         overdue = []
@@ -200,7 +200,7 @@ class Executor:
             self._tracker.release(attempt, RELEASED_PREFETCHED)
 
     def release_topics(self, topics: Collection[str]) -> None:
-        """Requeue the attempts of *topics* that are waiting for a slot, without losing their place."""
+        """Release the prefetched jobs of *topics*. The jobs keep their place in the queue."""
         with self._condition:
             released = [attempt for attempt in self._waiting if attempt.handler.topic in topics]
             self._waiting = deque(attempt for attempt in self._waiting if attempt.handler.topic not in topics)
@@ -209,7 +209,7 @@ class Executor:
             self._tracker.release(attempt, RELEASED_PREFETCHED)
 
     def release_unstarted(self) -> None:
-        """Requeue the async attempts whose handlers have not started, and free their slots."""
+        """Release the async attempts whose handlers have not started, and free their slots."""
         with self._condition:
             waiting = [attempt for attempt in self._waiting if attempt.handler.is_async]
             self._waiting = deque(attempt for attempt in self._waiting if not attempt.handler.is_async)
@@ -218,7 +218,7 @@ class Executor:
         self._release_if_unstarted(list(self._unstarted))
 
     def interrupt(self) -> None:
-        """Interrupt all running handlers with `Shutdown`, and requeue the jobs whose handlers have not been called."""
+        """Interrupt all running handlers with `Shutdown`, and release the jobs whose handlers have not been called."""
         self.release_unstarted()
         for attempt in self.running():
             cause = Shutdown(SHUTDOWN_MESSAGE)
@@ -268,7 +268,10 @@ class Executor:
         return self._burst and attempt.claim.requeues >= ISOLATED_REQUEUES and not attempt.is_abandoned
 
     def _held_topics(self) -> set[str]:
-        """Return the topics whose hold is not written yet, so that claims miss it. The caller holds the lock."""
+        """Return the topics that a handler has put on hold, but whose hold is not in the database yet.
+
+        A claim would still take their jobs. The caller holds the lock.
+        """
         self._holding = [attempt for attempt in self._holding if attempt.stage is not Stage.FINISHED]
         return {attempt.handler.topic for attempt in self._holding}
 
@@ -282,8 +285,8 @@ class Executor:
             attempts = list(takewhile(lambda attempt: attempt.handler.topic not in held, attempts))
         if len(self._running) + len(self._waiting) + len(attempts) <= self.slots:
             return attempts
-        # An attempt that must not wait is requeued even if a slot is free for it. Its handler might kill the process
-        # before the attempts behind it have been requeued.
+        # Some of the attempts have to wait. Keep only those before the first attempt that must not wait, even if a slot
+        # is free for it: its handler might kill the process before the attempts behind it are released.
         return list(takewhile(lambda attempt: self.prefetch.may_wait(attempt.claim), attempts))
 
     def _admit(self) -> list[Attempt]:
@@ -382,7 +385,7 @@ class Executor:
         self._launch(self._free_slot(attempt))
 
     def _release_if_too_late(self, attempt: Attempt) -> bool:
-        """Requeue *attempt* and free its slot if it must no longer start, and return whether that was the case.
+        """Release *attempt* and free its slot if it must no longer start, and return whether that was the case.
 
         Time may have passed between its admission and this call from a thread or the event loop.
         """
@@ -411,7 +414,7 @@ class Executor:
             attempt = self._take_successor(self._free_slot(attempt))
 
     def _take_successor(self, admitted: list[Attempt]) -> Attempt | None:
-        """Return the first attempt if it can run in this thread, and launch the others."""
+        """Return the first *admitted* attempt if it is sync, to run in this thread, and launch the rest."""
         successor = admitted.pop(0) if admitted and not admitted[0].handler.is_async else None
         self._launch(admitted)
         return successor

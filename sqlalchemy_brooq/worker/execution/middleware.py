@@ -63,7 +63,11 @@ class MiddlewareCall:
 
     @contextmanager
     def _finishing(self, error: BaseException | None, trace: TracebackType | None) -> Iterator[None]:
-        """Raise the exception of the resumed generator only if it replaces the handler's *error*."""
+        """Wrap the code of the middleware after its ``yield``, and propagate an exception that it raises anew.
+
+        If the middleware returns, or re-raises the handler's *error*, nothing is raised here, and the ``with``
+        statement propagates *error* itself. A second ``yield`` is a misuse.
+        """
         name = self._generator.__name__
         try:
             yield

@@ -107,7 +107,10 @@ def permanent_failure(error: BaseException) -> Outcome | None:
 
 
 def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
-    """Return a failure that uses no attempt, if the payload may come from a version that is still being deployed."""
+    """Return a preserved attempt if the task cannot read the payload of a recent job, otherwise ``None``.
+
+    During a rolling deployment, newer code may have enqueued the job, and a newer worker will be able to run it.
+    """
     is_rejected = claim_state(claim).payload_rejected and isinstance(error, errors.PayloadMismatch)
     if not is_rejected or options.on_invalid != "retry":
         return None
@@ -118,9 +121,10 @@ def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: Bas
 
 
 def postpone_after_switchover(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
-    """Return a failure that uses no attempt, if a read-only server has rejected a write before *error* was raised.
+    """Return a preserved attempt if the handler has failed after a read-only server rejected one of its writes.
 
-    The next attempt gets a new connection. Signals, interruptions and permanent failures keep their usual effect.
+    That happens after a database switchover, and the next attempt gets a new connection. Return ``None`` for other
+    errors, and for signals, interruptions and permanent failures, which keep their usual effect.
     """
     if not (claim_state(claim).met_read_only_server and isinstance(error, Exception)):
         return None
@@ -167,7 +171,7 @@ def _outcome_for_signal(attempts: int, options: ResolvedOptions, error: BaseExce
 
 
 def _describe_signal(error: BaseException) -> str:
-    """Format *error*. A signal only says what happens to the job, so add the error that it was raised from."""
+    """Format *error* for ``last_error``. For ``raise RetryLater() from error`` and the like, add the cause."""
     cause = error.__cause__ if isinstance(error, errors.Signal) else None
     return format_error(error) if cause is None else _with_cause(error, cause)
 
@@ -177,7 +181,10 @@ def _with_cause(error: BaseException, cause: BaseException) -> str:
 
 
 def _state_delay(message: str, requested: timedelta | None, used: timedelta | None) -> str:
-    """Correct the *message* of a `RetryLater` whose delay was not granted."""
+    """Return the *message* of a `RetryLater`, corrected if the job does not wait for the *requested* delay.
+
+    The *used* delay is shorter if ``backoff_max`` has capped it, and ``None`` if no attempts are left.
+    """
     default = errors.describe_retry(requested)
     if used is None:
         message = message.replace(default, "no attempts left")

@@ -46,7 +46,7 @@ if TYPE_CHECKING:  # OpenTelemetry is optional
     from sqlalchemy_brooq.telemetry.spans import JobSpan
 
 _MAX_RESULT_CHARS: Final = 2**23
-"""Maximum length of a result as JSON. A larger result would delay the other outcomes in its batch."""
+"""Maximum length of a result as JSON. A larger result would delay the other outcomes in its chunk."""
 
 
 class Runner:
@@ -108,14 +108,17 @@ class Runner:
             on_finished(attempt)
 
     def _enter_context(self, attempt: Attempt) -> JobSpan | None:
-        """Make the claim current, and start its span. A span records the outcome, which middleware cannot see."""
+        """Set `current_claim`, and start the tracing span of the attempt if tracing is on.
+
+        The span is not a middleware, because it records the outcome, which is decided after all middleware.
+        """
         running_claim.set(attempt.claim)
         claim_state(attempt.claim).open_steps = self._open_steps
         tracer = tracing.active
         return None if tracer is None else tracer.start_span(attempt.claim)
 
     def _open_steps(self, claim: Claim) -> AttemptSteps:
-        # The attempt is searched for: if claims referred to their attempts, every job would leave a reference cycle.
+        # Search for the attempt: a reference from the claim to its attempt would make a reference cycle for every job.
         attempt = next((attempt for attempt in self._tracker.all() if attempt.claim is claim), None)
         if attempt is None:
             raise LifecycleError("steps and parents are only available while the handler runs")
@@ -284,7 +287,10 @@ class Runner:
 
 
 def _prefer_step_error(claim: Claim, error: BaseException) -> BaseException:
-    """Return *error*, or the error of a step that has ended the attempt outside of the handler, as in middleware."""
+    """Return the error with which a step has ended the attempt, if there is one, or else *error*.
+
+    `Runner._call` does this for the steps of the handler. This covers steps that are called in middleware.
+    """
     steps = claim_state(claim).steps
     return error if steps is None or (ending := steps.take_ending()) is None else ending
 

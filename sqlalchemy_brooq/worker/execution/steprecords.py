@@ -42,7 +42,7 @@ SAVE_WAIT: Final = messages_sql.save_wait()
 SAVE_TIMEOUT: Final = messages_sql.save_timeout()
 
 _OPEN_SENDER_DELAY: Final = timedelta(milliseconds=500)
-"""How long a wait is extended at a time, while its message is in a transaction that may still commit."""
+"""The delay before a timed-out wait is checked again, if an uncommitted transaction has sent its message."""
 _LOCKED: Final = object()
 """The result of a write that would have had to wait for another transaction."""
 
@@ -69,7 +69,10 @@ class StepRecords:
         self.now: datetime = attempt.claim.claimed_at.astimezone(UTC)
         """The latest reading of the database's clock."""
         self.unhandled: set[StepKey] = set()
-        """The failures and timeouts that the task has got in this attempt, until `save_result` marks them."""
+        """The failed steps and timed-out waits that were raised in the task during this attempt.
+
+        `save_result` removes an entry when it marks that failure as handled.
+        """
         self._claim = attempt.claim
         self.tracker = tracker
         self._store = store
@@ -80,7 +83,7 @@ class StepRecords:
 
     @property
     def is_loaded(self) -> bool:
-        """Whether `find_step` no longer blocks."""
+        """Whether the stored steps have been read, so that `find_step` needs no query."""
         return self._steps is not None
 
     def parents(self) -> list[Parent]:
@@ -101,7 +104,8 @@ class StepRecords:
         Args:
             name: The name of the row.
             value: The row's value.
-            handled: The failed steps and timed-out waits that the task has gone on from. A replay keeps them.
+            handled: The failed steps and timed-out waits after which the task has continued. They are marked as
+                handled, so that a replay raises them again instead of repeating the step or the wait.
         """
         failures = [ERROR_PREFIX + key.name for key in handled if key.kind == "step"]
         timeouts = [key.name for key in handled if key.kind == "message"]
@@ -174,7 +178,10 @@ class StepRecords:
         return deadline if message is _LOCKED else message
 
     def _close_predecessors(self, name: str) -> bool:
-        """Return False if an open transaction has sent the message to a predecessor of this replayed job."""
+        """Store a timeout for the message *name* in the jobs that this job replays, so that no sender can follow.
+
+        Return False if an open transaction has already sent the message to one of those jobs, and may still commit.
+        """
         if not self._predecessors:
             return True
         parameters = {"message": name, "predecessors": self._predecessors}
@@ -198,7 +205,7 @@ class StepRecords:
             return self._messages
 
     def _adopt_messages(self) -> None:
-        """Copy the messages that have reached a predecessor of this replayed job too late for the replay."""
+        """Copy the messages that were sent to the jobs that this job replays, but committed after the replay."""
         if self._predecessors:
             self._read(ADOPT_MESSAGES, predecessors=self._predecessors)
 
@@ -210,7 +217,11 @@ class StepRecords:
         return self._retry(partial(self._try_save, partial(execute, statement, **parameters)))
 
     def _try_save(self, write: Callable[..., Rows | None]) -> Any:
-        """Make one try of `_save`. Return ``None`` if another transaction has locked the job."""
+        """Run the fenced *write* once, and return its row or `_LOCKED`. Raise an interruption if the lease is lost.
+
+        Return ``None``, which `_retry` takes as a request to try again, if another transaction has locked the job's
+        row.
+        """
         attempt, claim, lease = self.attempt, self._claim, self._store.lease.total_seconds()
         if not attempt.is_abandoned:
             # The heartbeat skips the job while a step locks it, which in a tight loop is most of the time.
@@ -228,7 +239,11 @@ class StepRecords:
         raise claim.cause or LeaseLost("the attempt ended before the state of its job was stored")
 
     def _retry(self, query: Callable[[], Any]) -> Any:
-        """Call *query* until it returns a value or the handler is interrupted, so that an outage repeats no step."""
+        """Call *query* until it returns something other than ``None``, or the handler is interrupted.
+
+        Transient database errors are retried while the lease lasts, so that a step whose function has already run does
+        not run again because of a short outage.
+        """
         delays = reconnect_delays()
         while True:
             try:

@@ -1,8 +1,8 @@
 """Durable steps, sleeps and waits for messages, as offered by `Claim.step`, `Claim.sleep` and `Claim.receive`.
 
-A step either gives the task something that is stored, and is therefore the same in every attempt, or it *ends the
-attempt*. It ends it to be retried, to sleep or wait, for a shutdown, or because of a mistake in the use of steps. The
-reason is recorded as an `_Ending`, and the task gets an exception that only unwinds it. Once the task and its running
+A step either gives the task a stored result or failure, which is the same in every attempt, or it *ends the attempt*:
+for a retry, for a sleep or a wait, for a shutdown, or because of a mistake in the use of steps. The reason is recorded
+as an `_Ending`, and the task gets an exception that only unwinds its stack. Once the task and its running
 steps have finished, the `Runner` raises the recorded error in place of whatever the task has returned or raised.
 """
 
@@ -52,9 +52,12 @@ RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 _POLL_INTERVAL: Final = 0.02
 """Seconds between checks whether the concurrent steps of a handler have finished."""
 _PROPAGATION_TURNS: Final = 20
-"""Iterations of the event loop in which an exception gets from a step to the handler, through nested asyncio tasks."""
+"""How many iterations of the event loop an exception gets to travel from a step up through nested asyncio tasks."""
 _UNWIND_TIMEOUT: Final = 5.0
-"""Seconds that an async handler has to end, after another asyncio task has got the exception that ends the attempt."""
+"""Seconds until an async handler is canceled, if a step in one of its child tasks has ended the attempt.
+
+The handler may never see that step's exception, for example while it waits in ``asyncio.Queue.join()``.
+"""
 _enclosing_steps: Final[ContextVar[tuple[StepKey, ...]]] = ContextVar("brooq_steps", default=())
 _branch_failures: Final[ContextVar[frozenset[StepKey]]] = ContextVar("brooq_failures", default=frozenset())
 
@@ -82,7 +85,7 @@ class _Call(NamedTuple):
     key: StepKey
     function: Callable[[], Any]
     attempts: int
-    """The `counted_attempts`, which a concurrent step may renew later."""
+    """The `counted_attempts` at the time of the call. A concurrent step that is stored later resets the count."""
     earlier_failures: frozenset[StepKey]
 
 
@@ -119,7 +122,7 @@ class AttemptSteps:
         self._run_function = run_function
         self._used: set[StepKey] = set()
         self._activity = 0  # grows whenever the task calls a step, a sleep or a wait
-        self._running: dict[StepKey, _Running] = {}  # only those that can still store something
+        self._running: dict[StepKey, _Running] = {}  # the calls in progress that can still store a result
         self._in_threads: set[StepKey] = set()  # the steps of an async handler whose sync function is running
         self._waiting: list[tuple[StepKey, ...]] = []  # the enclosing steps of each pending async sleep or wait
         self._deadlines: dict[StepKey, datetime] = {}  # when each unfinished sleep or wait ends
@@ -151,8 +154,8 @@ class AttemptSteps:
         """Implement `Claim.astep`."""
         earlier_failures = frozenset(self.records.unhandled)
         if earlier_failures:
-            # A semaphore admits the next step while a failure is still on its way to end the task. If this step were
-            # stored first, the task would seem to have gone on from that failure.
+            # With a semaphore, the next step can start while an earlier failure is still propagating to end the task.
+            # Let the failure arrive first. If this step were stored before, it would mark the failure as handled.
             await self._yield_to_other_branches()
         async with self._aenter("step", name) as key:
             call = _Call(key, function, counted_attempts(self._claim), earlier_failures)
@@ -163,7 +166,7 @@ class AttemptSteps:
             else:
                 outcome = self._restore(call, record)
                 if isinstance(record, StepFailed):
-                    await self._yield_to_other_branches()  # the other steps of a gather do not come after this one
+                    await self._yield_to_other_branches()  # let the other steps of a gather() start before this raises
         return self._return_or_raise(key, outcome)
 
     def sleep(self, name: str, duration: DurationLike) -> None:
@@ -211,12 +214,17 @@ class AttemptSteps:
         await _wait_while(lambda: self._has_active_steps() and not self._claim.interrupted)
         for task in filter(None, [step.task for step in self._running.copy().values()]):
             task.cancel()  # an interruption has canceled only the handler's own task
-        # Another worker would start these functions at once, while they are still running here.
+        # At shutdown, wait for the step functions in threads. Once the job is released, another worker could call the
+        # same functions while they are still running here.
         await _wait_while(lambda: bool(self._in_threads) and isinstance(self._claim.cause, Shutdown))
         return self.take_ending()
 
     def take_ending(self) -> BaseException | None:
-        """Return the error with which the steps have ended the attempt, and report the errors that it hides."""
+        """Return the error with which a step has ended the attempt, or ``None``, and forget the recorded endings.
+
+        If several steps have ended it, the first `_Reason` wins and the errors of other retried steps are logged. If
+        the task finished before any step ended the attempt, its own result stands, unless steps were misused.
+        """
         endings, self._endings = sorted(self._endings, key=lambda ending: ending.reason), []
         ends_attempt = bool(endings) and (not self._has_task_decided or endings[0].reason is _Reason.MISUSE)
         self._has_task_decided = True
@@ -234,7 +242,11 @@ class AttemptSteps:
 
     @contextmanager
     def _enter(self, kind: Literal["step", "message"], name: str, sync_method: str = "") -> Iterator[StepKey]:
-        """Register a call while the block runs. An ``Exception`` in the block is the worker's, and ends the attempt."""
+        """Validate a call of a step, a sleep or a wait, and track it as running inside the block.
+
+        An ``Exception`` in the block ends the attempt. It comes from a misuse or from storing the step, because
+        `_catch` intercepts the errors of the step's function.
+        """
         self._check_open()
         enclosing, key = _enclosing_steps.get(), None
         try:
@@ -255,9 +267,10 @@ class AttemptSteps:
 
     @asynccontextmanager
     async def _aenter(self, kind: Literal["step", "message"], name: str) -> AsyncIterator[StepKey]:
-        """Like `_enter`. After an ending, wait for the steps beside this one, which a ``TaskGroup`` would cancel.
+        """Like `_enter`, but if the attempt is ending, let concurrent steps finish before the exception propagates.
 
-        A nested step waits only within its enclosing step, because its branch may hold a semaphore that others need.
+        A ``TaskGroup`` would otherwise cancel them. A nested step waits only for the steps inside its enclosing step,
+        because that step may hold a semaphore that the remaining steps need.
         """
         try:
             with self._enter(kind, name) as key:
@@ -284,7 +297,10 @@ class AttemptSteps:
         return key
 
     def _check_open(self) -> None:
-        """Refuse a new call once the attempt or the task has ended, unless a running step needs it to finish."""
+        """Refuse a new step, sleep or wait once the attempt or the task has ended.
+
+        A call that is nested in a running step is still allowed, so that the outer step can finish.
+        """
         if self._is_inside_running_step(_enclosing_steps.get()):
             return
         if self._endings:
@@ -293,7 +309,10 @@ class AttemptSteps:
             raise LifecycleError("steps are only available while the handler runs")
 
     def _check_shutdown(self) -> None:
-        """Hand the job over instead of calling the function of a step, unless an enclosing step needs the result."""
+        """Raise `Shutdown` instead of starting a step if the worker is stopping, so that the job is released.
+
+        A step that is nested in a running step still starts, because the outer step needs its result.
+        """
         if self._tracker.is_stopping and not self._is_inside_running_step(_enclosing_steps.get()[:-1]):
             shutdown = Shutdown("the worker is stopping, and starts no further step")
             self._record_ending(_Ending(_Reason.INTERRUPTION, shutdown))
@@ -371,10 +390,11 @@ class AttemptSteps:
         return value
 
     def _handled_by(self, call: _Call) -> frozenset[StepKey]:
-        """Return the failures that the task has gone on from with *call*, whose outcome is about to be stored.
+        """Return the earlier failures that count as handled when the outcome of *call* is stored.
 
-        Once a failure has ended the task, only those of the step's own branch count. The step may be their refund,
-        while other branches have merely failed beside it.
+        Normally these are all failures that were raised before the call, because the task has continued after them. If
+        a failure has ended the task meanwhile, only the failures in the step's own branch count: the step may
+        compensate for those, as a refund does, but not for the failures of concurrent branches.
         """
         return call.earlier_failures & _branch_failures.get() if self._has_task_failed else call.earlier_failures
 
@@ -419,9 +439,9 @@ class AttemptSteps:
         raise self._suspension()
 
     async def _suspend_when_idle(self, key: StepKey, deadline: datetime, read_clock: Callable[[], object]) -> NoReturn:
-        """Suspend the job once the rest of the task has come to a stop.
+        """Suspend the job for the sleep or wait *key*, once no concurrent branch of the task is running a step.
 
-        Until then, other branches may start further steps, or cancel the sleep or wait *key* after winning a race.
+        Until then, those branches may start further steps, or cancel this call, as ``asyncio.wait_for`` does.
         """
         self._deadlines[key] = deadline
         self._waiting.append(waiting := _enclosing_steps.get())
@@ -448,7 +468,10 @@ class AttemptSteps:
         return Suspended(delay, (key.name for key in deadlines if key.kind == "message"))
 
     def _has_active_steps(self, within: tuple[StepKey, ...] = ()) -> bool:
-        """Return whether a step is running inside the steps *within*, and is not just waiting for the suspension."""
+        """Return whether any step is running, or with *within*, any step that is nested in those steps.
+
+        A step that only waits in `_suspend_when_idle`, or encloses such a call, does not count.
+        """
         running = {key for key, step in self._running.copy().items() if step.enclosing[: len(within)] == within}
         return bool(running.difference(*self._waiting))
 

@@ -14,7 +14,10 @@ from sqlalchemy_brooq.util.compat import NativeQueue
 from sqlalchemy_brooq.util.log import log
 
 prepared_threads: Final = contextvars.ContextVar["DaemonThreadPool | None"]("brooq_threads", default=None)
-"""A pool that a lifespan has started, and will close. The worker then uses it instead of a pool of its own."""
+"""The thread pool from `extension.handler_thread`, which the executor uses instead of creating a pool.
+
+The lifespan that has started the pool also closes it.
+"""
 
 
 class DaemonThreadPool:
@@ -34,7 +37,7 @@ class DaemonThreadPool:
         self._limit_logged = False
 
     def submit(self, function: Callable[[], object]) -> None:
-        """Run *function* in an idle or new thread. At the limit of the pool or the system, it waits for an idle one.
+        """Run *function* in an idle or new thread. If no thread can be added, it is queued until a thread is idle.
 
         Raises:
             RuntimeError: Not even one thread could be started.
@@ -63,7 +66,7 @@ class DaemonThreadPool:
         future.result()
 
     def discard_current_thread(self) -> None:
-        """End the calling thread when its function returns, if it is one of the pool's. A new one takes its place."""
+        """End the calling thread, if it belongs to the pool, when its function returns. It is replaced on demand."""
         thread = threading.current_thread()
         with self._lock:
             if thread not in self._threads:

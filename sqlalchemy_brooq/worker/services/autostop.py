@@ -21,7 +21,10 @@ from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 CLEANUP_TIMEOUT: Final = 5.0
 """Seconds that a process has for its lifespans and exit functions once it has abandoned handlers."""
 RELEASE_TIMEOUT: Final = 0.9
-"""Seconds that the process then has to release their jobs and exit. With the kernel's part, this is below a second."""
+"""Seconds after the cleanup in which the process releases the jobs of abandoned handlers, and exits.
+
+It is less than a second to leave the kernel time to end the process.
+"""
 KILL_MARGIN: Final = CLEANUP_TIMEOUT + 3.0
 """Seconds between the grace period and the kill deadline: to interrupt handlers, clean up and release their jobs."""
 
@@ -30,12 +33,12 @@ StopReason = Literal["finished", "recycled"]
 
 @dataclass(slots=True)
 class ProcessKiller:
-    """Has the process killed if a handler does not stop. All queues of the process share one instance."""
+    """The means to have this process killed when a handler does not stop. All its queues share one instance."""
 
     grace: float
     """The longest ``shutdown_grace`` among the queues of the process, in seconds."""
     request: Callable[[float], None]
-    """Asks for a stop, and for the process to be killed by a monotonic deadline."""
+    """Requests a graceful stop, and a kill if the process is still running at the given monotonic time."""
     deadline: float | None = None
     """The monotonic time by which the process is killed, or ``None`` if no kill has been requested."""
 
@@ -52,12 +55,12 @@ class ExitTimer:
         self._cleanup_ends_at = 0.0
 
     def start(self) -> None:
-        """Begin the time for the cleanup."""
+        """Start the countdown: `CLEANUP_TIMEOUT` for the cleanup, and then `RELEASE_TIMEOUT` until the exit."""
         self._cleanup_ends_at = time.monotonic() + CLEANUP_TIMEOUT
         self._exit_in(CLEANUP_TIMEOUT + RELEASE_TIMEOUT)
 
     def end_cleanup(self) -> None:
-        """Note that the cleanup has finished, which brings the release and the exit forward."""
+        """Note that the cleanup has finished, so that the jobs are released now and the process exits sooner."""
         if time.monotonic() < self._cleanup_ends_at:
             self._exit_in(RELEASE_TIMEOUT)
             self._cleaned_up.set()
@@ -94,7 +97,7 @@ class RunOptions:
     recycling: threading.Event = field(default_factory=threading.Event)
     """Set when the process has to be replaced, as when one of its queues has reached `max_jobs` or `max_memory`."""
     on_drained: Callable[[StopReason], None] = lambda _: None
-    """Called when the worker holds no jobs and takes no more, and then repeatedly until the worker is stopped."""
+    """Called when the worker owns no jobs and takes no more, and then repeatedly until the worker is stopped."""
     killer: ProcessKiller | None = None
     """Enforces hard time limits by killing the process. If ``None``, time limits are soft."""
     exit_timer: ExitTimer | None = None
@@ -119,7 +122,7 @@ class RunOptions:
 
 
 class AutoStop(Service):
-    """Decides when the worker takes no more jobs, and then asks the worker's owner to stop it.
+    """Decides when the worker takes no more jobs, and calls `RunOptions.on_drained` to have it stopped.
 
     Args:
         options: The limits and the stop callbacks.
@@ -177,7 +180,7 @@ class AutoStop(Service):
         return self.period + min(time.monotonic() - started, 1.0)
 
     def kill(self, attempt: Attempt) -> None:
-        """Have the process killed because the handler of *attempt* does not stop, if time limits are hard."""
+        """Have the process killed because the handler of *attempt* does not stop. Do nothing without a `killer`."""
         killer = self._options.killer
         if killer is None or killer.deadline is not None:
             return

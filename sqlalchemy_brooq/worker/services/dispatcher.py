@@ -34,9 +34,10 @@ from sqlalchemy_brooq.worker.store import (
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 SETTLE_DELAY: Final = 0.1
-"""The most seconds from a claim to the next statement while prefetched jobs keep the slots busy.
+"""Seconds for which the dispatcher pauses after a claim, as long as prefetched jobs keep the slots busy.
 
-Otherwise jobs that take about as long as a statement would each be settled and replaced by a statement of their own.
+Outcomes accumulate meanwhile. Without the pause, jobs that take about as long as a statement would each need a
+statement of their own.
 """
 ORPHAN_SEARCH_WINDOW: Final = 20.0
 """Seconds to keep searching for orphans once the server responds again. A slow server may commit a claim late."""
@@ -85,7 +86,7 @@ class Dispatcher(Service):
         now = time.monotonic()
         if self._orphans.is_due(now):
             self._release_orphans(now)
-        if not (self._failures and len(self._tracker.outcomes)):  # a search that keeps failing must not block them
+        if not (self._failures and len(self._tracker.outcomes)):  # a failing search must not block the outcomes
             if stopped_topics := self._planner.search(self._store, self._executor.capacity(), now):
                 self._executor.release_topics(stopped_topics)
             self._planner.check_limited(self._store)
@@ -122,7 +123,7 @@ class Dispatcher(Service):
 
     def is_finished(self) -> bool:
         """Return whether all outcomes are written and no claim or orphan search is outstanding."""
-        # The order matters: a claim's jobs are tracked before the claim counts as complete.
+        # The order matters: a claim's jobs are tracked before claim_in_progress is cleared.
         if self._planner.claim_in_progress:
             return False
         return not len(self._tracker) and not self._orphans.is_due(time.monotonic())
@@ -183,7 +184,7 @@ class Dispatcher(Service):
         return result.claims
 
     def _announce(self, written: list[Attempt]) -> None:
-        """Start the searches that should follow the *written* outcomes."""
+        """Search for the end of a new hold on a topic, and notify all workers of released prefetched jobs."""
         if any(outcome_of(attempt).hold == "topic" for attempt in written):
             self._planner.search_now()  # to find out when the hold ends
         if released := {attempt.claim.topic for attempt in written if attempt.outcome is RELEASED_PREFETCHED}:
@@ -232,7 +233,7 @@ class Dispatcher(Service):
     def _on_rejected(self, attempt: Attempt, error: Exception) -> None:
         attempt.rejections += 1
         if attempt.rejections > MAX_REJECTIONS:
-            self.leave_to_reaper([attempt])  # otherwise the orphan search would requeue it at once
+            self.leave_to_reaper([attempt])  # otherwise the orphan search would release it at once
             action = "giving up and letting the lease expire"
         else:
             attempt.outcome = _simplify_outcome(attempt)
@@ -259,7 +260,7 @@ class OrphanRecovery:
 
     def __init__(self, lease: float) -> None:
         self.exempt: list[Claim] = []
-        """Untracked claims that were abandoned on purpose and must not be released."""
+        """The claims from `Dispatcher.leave_to_reaper`. They look like orphans, but must not be released."""
         self._lease = lease
         self._deadline = 0.0
         self._next_search = 0.0
@@ -293,7 +294,7 @@ class OrphanRecovery:
 def _must_settle_first(chunk: list[Attempt], request: ClaimRequest) -> bool:
     """Return whether the outcomes need a statement of their own before the claim.
 
-    A claim in the same statement would still count their jobs against a limit, and would miss holds and returned jobs.
+    A claim in the same statement would still count their jobs against a limit, and would miss holds and released jobs.
     """
     needs_lock = request.limited is not None and request.limited.needs_lock
     if needs_lock or request.without_search:  # these have statements of their own

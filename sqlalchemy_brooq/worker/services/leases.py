@@ -73,7 +73,7 @@ class Heartbeat(Service):
         return skipped
 
     def _check_leases(self, attempts: list[Attempt]) -> bool:
-        """Interrupt the attempts whose lease is lost, and return whether any lease is still held."""
+        """Interrupt the attempts whose lease is lost, and return whether any of the jobs is still owned."""
         owned = self._store.still_owned([attempt.claim for attempt in attempts])
         for attempt, is_owned in zip(attempts, owned, strict=True):
             # Leave settling attempts to the dispatcher: their outcome may just have been written.
@@ -171,7 +171,8 @@ class Reaper(Service):
     def recover(self) -> None:
         """Delay the next chunk and make it smaller.
 
-        The iteration may have failed because of an outage, which the other workers probably had too, or a slow chunk.
+        The delay is for an outage, after which the other workers need time to write their outcomes before their expired
+        leases are reaped. The smaller size is for a chunk that has timed out.
         """
         self._had_outage = True
         self._chunk_size.reduce()

@@ -19,7 +19,7 @@ from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 
 PING_INTERVAL: Final = 5.0
-"""Seconds without a notification before the connection is tested. A broken connection is silent too."""
+"""Seconds without a notification before the connection is pinged. A broken connection looks like an idle one."""
 RESPONSE_TIMEOUT: Final = 3.0
 """Seconds that the server may take to respond, on top of any deliberate wait."""
 

@@ -19,13 +19,13 @@ from sqlalchemy_brooq.worker.service import Service, ServiceHealth
 BLOCKED_AFTER: Final = 3.0
 """Seconds without a response after which the loop counts as blocked."""
 STUCK_AFTER: Final = 60.0
-"""Seconds without a response after which the worker gives up on the loop, if an async handler is hung too."""
+"""Seconds without a response after which the worker needs a restart, if an async handler is hung too."""
 
 
 class LoopMonitor(Service):
     """Pings the handlers' event loop.
 
-    While the loop is blocked, the monitor reports itself as unhealthy, and requeues the async jobs that cannot start.
+    While the loop is blocked, the monitor reports itself as unhealthy, and releases the async jobs that cannot start.
 
     Args:
         loop: The event loop for async handlers.
@@ -71,7 +71,7 @@ class LoopMonitor(Service):
         return replace(health, healthy=False, age=self._silence()) if self._loop.blocked else health
 
     def is_stuck(self) -> bool:
-        """Return whether only a new process can run async handlers again."""
+        """Return whether a hung async handler has blocked the loop for `STUCK_AFTER`, so that a restart is needed."""
         has_hung = any(attempt.hung and attempt.handler.is_async for attempt in self._executor.running())
         return has_hung and self._silence() >= STUCK_AFTER
 

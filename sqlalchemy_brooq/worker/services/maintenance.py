@@ -33,7 +33,7 @@ from sqlalchemy_brooq.util.uuid7 import MIN_ID
 from sqlalchemy_brooq.worker.service import FAILURE_THRESHOLD, ChunkSize, Service
 
 MAINTENANCE_TIMEOUT: Final = 60.0
-"""Seconds that a transaction may take, and therefore how long one service can delay the other."""
+"""Seconds that a transaction may take, and so how long retention and the sampler can delay each other."""
 
 MAX_CHUNKS: Final = 100
 """The maximum number of chunks that retention deletes per TTL and iteration."""
@@ -364,9 +364,10 @@ def _purge(connection: Connection, jobs: Rows) -> Rows:
 def _purge_descendants(
     connection: Connection, parents: Rows, states: Collection[JobState], parameters: dict[str, Any]
 ) -> Rows:
-    """Delete up to a chunk of the descendants that were kept only in case the deleted *parents* were replayed.
+    """Delete the expired descendants of the dead or canceled jobs among the deleted *parents*, up to one chunk.
 
-    Otherwise each run of retention would delete only one generation.
+    Retention keeps such descendants as long as their parent could be replayed. Without this function, each run would
+    delete only one generation of a failed workflow.
     """
     deleted: list[Any] = []
     while failed := [parent.id for parent in parents if parent.state != JobState.DONE]:

@@ -1,6 +1,6 @@
 """The resolver's work for messages: it wakes a suspended job when the message that the job waits for arrives.
 
-A sender only inserts a row into ``brooq_message``. An attempt that has waited long enough inserts the same key, so a
+A sender only inserts a row into ``brooq_message``. An attempt whose wait times out inserts the same key, so a
 message is either delivered or timed out. The deadline is in ``brooq_wait``, where it cannot collide with a sender.
 
 The messages that are not ``resolved`` are the work list. What happens to a message depends on its job:
@@ -68,9 +68,9 @@ class MessageResolver:
             self._connection.execute(sql.mark_resolved(), parameters)
 
     def _forward(self, keys: list[MessageKey]) -> Iterator[MessageKey]:
-        """Pass the messages of replayed jobs on to the copies that continue them, and yield the new keys.
+        """Copy each message for a job that has been replayed to the latest replay, and yield the new keys.
 
-        A message that the copy already has is left out, because another resolver may have locked it.
+        A message that the replay already has is not yielded, because another resolver may have locked it.
         """
         wanted = []
         for job_id, name in keys:

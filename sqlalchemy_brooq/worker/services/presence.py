@@ -51,7 +51,10 @@ class Presence(Service):
         self._warned = self._is_stopping = False
 
     def mark_stopping(self) -> None:
-        """Stop counting as a live worker, but keep the row, so that the jobs that still run do not look abandoned."""
+        """Mark the worker's row as stopping, so that the worker no longer counts as serving its topics.
+
+        The row is kept, or the jobs that are still running would look like those of a dead worker.
+        """
         self._statement, self._is_stopping = self._register_stopping, True
         self.wake()
 

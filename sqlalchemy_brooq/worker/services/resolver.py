@@ -1,4 +1,4 @@
-"""The resolver releases a blocked job once all its parents have ended, or cancels it if a required one has failed.
+"""The resolver unblocks a job once all its parents have ended, or cancels it if a required one has failed.
 
 A blocked job watches one unfinished parent at a time: the job's ``waits_for`` names the parent, and the parent is
 flagged ``awaited``. However that parent ends, even with plain SQL, PostgreSQL adds it to the partial index
@@ -10,7 +10,7 @@ A job whose parents or place in the FIFO order have changed is `UNRESOLVED`, as 
 watches a parent, the resolver repairs what concurrent enqueues and replays cannot see of each other:
 
 - A failed parent that has a replay is replaced by that copy.
-- A child is moved behind its parents. A blocked job holds its place, so with ``fifo`` a child and a parent behind it
+- A child is moved behind its parents. A blocked job keeps its place, so with ``fifo`` a child and a parent behind it
   would wait for each other. The order is checked from both ends of an edge, so it does not matter which of the two jobs
   commits last.
 
@@ -46,7 +46,7 @@ from sqlalchemy_brooq.worker.wakeup import Wakeup
 CHUNK_SIZE: Final = 200
 """Blocked jobs per transaction."""
 MAX_STATEMENT_MILLISECONDS: Final = 2_000
-"""How long a statement for several jobs may occupy the shared connection. Its time grows with their parents."""
+"""The timeout of a statement that resolves several jobs, whose duration grows with the number of parents."""
 REPAIR_CHUNK_SIZE: Final = 1_000
 """Blocked jobs per reaper period that are checked for a deleted parent."""
 MIN_DELAY: Final = 0.005
@@ -65,11 +65,11 @@ class ResolverChunk:
         self._connection = connection
         self._size = size
         self.topics: set[str] = set()
-        """The topics with a job that was released, or that a claim may have skipped while it was locked."""
+        """The topics with a job that was unblocked, or that a claim may have skipped while it was locked."""
         self.canceled: list[Any] = []
         self.rejected: dict[UUID, Exception] = {}
         self.repaired = 0
-        """How many jobs got another parent or place, and are due again."""
+        """How many jobs have to be resolved again, because a replay replaced a parent or they moved behind a parent."""
         self._unresolved: set[UUID] = set()
 
     def run(self, cursor: Cursor | None, lost: Sequence[UUID] = (), *, isolate: bool = False) -> Cursor | None:
@@ -149,7 +149,7 @@ class ResolverChunk:
 
 
 class Resolver(Service):
-    """Releases or cancels blocked jobs, delivers messages and enqueues failure hooks.
+    """Unblocks or cancels blocked jobs, delivers messages and enqueues failure hooks.
 
     Each iteration begins with one query that tells which kinds of work are due. A new child, a message, or an outcome
     that a blocked job or a hook waits for wakes the service early.

@@ -13,13 +13,13 @@ from sqlalchemy_brooq.schedules import DECLARATION_TTL, Declaration
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, ServiceConnection
 
 CHECK_INTERVAL: Final = 1.0
-"""Seconds between checks for a schedule that is due before the next check."""
+"""Seconds between two queries for the next due schedule. Each query looks this far ahead."""
 RENEWAL_INTERVAL: Final = DECLARATION_TTL.total_seconds() / 3
 CHUNK_SIZE: Final = 500
 MAX_TICKS: Final = 200
 """The most jobs per schedule and chunk, so that a schedule that is catching up does not hold up the others."""
 MAX_PLANNING_TIME: Final = 0.25
-"""Seconds after which a chunk is cut short."""
+"""Seconds for computing the ticks of one chunk. The remaining schedules are left for the next chunk."""
 
 
 class Scheduler(Service):

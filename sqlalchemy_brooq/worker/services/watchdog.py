@@ -42,7 +42,7 @@ class Watchdog(Service):
     It relies only on the monotonic clock, so an unresponsive database cannot block it.
 
     Args:
-        tracker: The attempts that hold a lease.
+        tracker: The attempts whose jobs the worker owns.
         executor: The attempts that occupy a slot or wait for one.
         connections: The worker's private connections.
         config: The queue's settings.
@@ -157,9 +157,9 @@ class Watchdog(Service):
         if not has_disconnected and not attempt.hung:
             attempt.hung = True
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.is_abandoned)
-        # If the interruption came from a lease that ran out during an outage, the job was not canceled. Its handler
-        # may then run until its max_execution_timeout.
-        # A discarded thread ends with its process anyway, and a kill would cut the other jobs short.
+        # Do not kill the process if the lease ran out before the interruption, as during an outage: the job was not
+        # canceled, so its handler may run until its max_execution_timeout. Nor for a discarded thread, whose process is
+        # about to be replaced anyway: a kill would cut the other jobs short.
         is_stuck = attempt.hung and attempt.is_abandoned and not attempt.discards_thread
         if is_stuck and attempt.interrupted_at < attempt.lease_end:
             self._autostop.kill(attempt)
