@@ -42,11 +42,12 @@ from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics,
 from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, run_in_thread, running_loop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor, StartTask
 from sqlalchemy_brooq.worker.execution.runner import Runner
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.services.leases import Reaper

@@ -27,11 +27,12 @@ from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import create_prefetch
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.execution.runner import Runner
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import (
     SHARED,
     AppContext,

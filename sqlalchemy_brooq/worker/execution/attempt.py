@@ -1,4 +1,4 @@
-"""The attempts of a worker, from the claim until the outcome is written.
+"""One attempt of a job in a worker, from the claim until the outcome is written.
 
 The handler, the watchdog and the heartbeat race to decide an attempt's outcome. The first to call
 `Attempt.begin_settling` or `Attempt.abandon` wins, and passes the outcome to the `AttemptTracker`.
@@ -12,31 +12,19 @@ import ctypes
 import math
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from enum import Enum, auto
 from typing import Any, Final, Protocol
 
-from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
+from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config import ResolvedOptions
-from sqlalchemy_brooq.db.connection import LoginHistory
-from sqlalchemy_brooq.errors import Interruption, LeaseLost
-from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome
+from sqlalchemy_brooq.errors import Interruption
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.payload import ReturnType
 from sqlalchemy_brooq.states import Event, JobState, Progress
-from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
-from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.middleware import Middleware
-from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
-from sqlalchemy_brooq.worker.wakeup import Wakeup
-
-_MAX_CHUNK_CHARS: Final = 2**23
-"""The total length of the JSON results, in characters, at which a chunk of outcomes is full."""
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all attempts. A single lock is cheaper than creating a lock per job."""
@@ -343,154 +331,6 @@ class InterruptibleThread:
         with self._lock, contextlib.suppress(InterruptedError):
             while ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, ctypes.py_object(InterruptedError)):
                 pass
-
-
-class AttemptTracker:
-    """The attempts whose jobs a worker owns: waiting, running, or with an unwritten outcome.
-
-    Args:
-        worker: The worker's name, as stored in ``locked_by``.
-        reporter: Is notified when an attempt finishes.
-        dispatcher: Is woken when an outcome is ready to be written.
-        resolver: Is woken when a committed outcome may unblock a child, or needs a failure hook.
-        limited: The topics with limits. Is told when an attempt finishes, because its topic may have room again.
-    """
-
-    def __init__(
-        self,
-        worker: str,
-        reporter: EventReporter,
-        dispatcher: Wakeup,
-        resolver: Wakeup,
-        limited: LimitedTopics,
-    ) -> None:
-        self.worker = worker
-        self.reporter = reporter
-        self.outcomes = OutcomeBuffer(dispatcher)
-        self.logins = LoginHistory()
-        """Login failures on connections from the application's pool, which the attempts' transactions use."""
-        self.is_stopping = False
-        """Whether the worker's grace period has begun."""
-        self.recycling: threading.Event | None = None
-        """An event that makes the process exit once its running jobs have ended, so that it can be replaced.
-
-        ``None`` unless the handlers of an extension may request that; see `RunOptions.is_recyclable`.
-        """
-        self._resolver = resolver
-        self._limited = limited
-        self._lock = threading.Lock()
-        # An ordered set. It is not keyed by job ID, because a worker may have two attempts at the same job.
-        self._attempts: dict[Attempt, None] = {}
-
-    def __len__(self) -> int:
-        return len(self._attempts)
-
-    def all(self) -> list[Attempt]:
-        """Return a snapshot of the attempts."""
-        with self._lock:
-            return list(self._attempts)
-
-    def add(self, attempts: Iterable[Attempt]) -> None:
-        """Track newly claimed attempts."""
-        with self._lock:
-            self._attempts.update(dict.fromkeys(attempts))
-
-    def remove(self, attempts: Collection[Attempt]) -> None:
-        """Stop tracking *attempts*, so that their leases are no longer renewed."""
-        with self._lock:
-            for attempt in attempts:
-                attempt.stage = Stage.FINISHED
-                self._attempts.pop(attempt, None)
-        self._limited.note_jobs_ended(attempt.handler.topic for attempt in attempts)
-
-    def wake_resolver(self) -> None:
-        """Have the resolver look for work, such as blocked jobs whose parents have ended."""
-        self._resolver.set()
-
-    def settle(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Buffer *outcome* for the dispatcher to write. The caller has won `Attempt.begin_settling` or `abandon`."""
-        attempt.outcome = attempt.add_details(outcome)
-        self.outcomes.put(attempt)
-
-    def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
-        """Like `settle`, with the outcome that the retry policy gives *error*. A retry waits at least *min_delay*."""
-        claim, options = attempt.claim, attempt.handler.options
-        outcome = (
-            retry.permanent_failure(error)
-            or retry.postpone_after_switchover(claim, options, error)
-            or retry.failure(counted_attempts(claim), options, error)
-        )
-        if min_delay and outcome.delay is not None:
-            outcome = replace(outcome, delay=max(outcome.delay, min_delay))
-        self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
-
-    def release(self, attempt: Attempt, outcome: Outcome = RELEASED) -> None:
-        """Release a job whose handler has not started, unless the outcome of its attempt is already decided."""
-        if attempt.begin_settling():
-            self.settle(attempt, outcome)
-
-    def on_lease_lost(self, attempt: Attempt) -> None:
-        """Abandon the handler, and stop tracking the attempt without writing an outcome."""
-        if attempt.abandon(LeaseLost(f"lost the lease on {attempt.claim.topic} {attempt.claim.id}")):
-            self.mark_lost(attempt)
-
-    def mark_lost(self, attempt: Attempt) -> None:
-        """Stop tracking an attempt whose claim no longer owns the job, and report the lost lease."""
-        self.remove([attempt])
-        self.reporter.lost(attempt.claim)
-
-    def mark_written(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Stop tracking an attempt whose *outcome* was committed, and report that outcome."""
-        self.remove([attempt])
-        self.reporter.settled_all([(attempt.claim, outcome)])
-
-
-class OutcomeBuffer:
-    """A queue of attempts whose outcomes are waiting to be written. Only the dispatcher takes them out."""
-
-    def __init__(self, dispatcher: Wakeup) -> None:
-        self._dispatcher = dispatcher
-        self._ready: deque[Attempt] = deque()
-        self._delayed: list[tuple[float, Attempt]] = []
-
-    def __len__(self) -> int:
-        return len(self._ready)
-
-    def put(self, attempt: Attempt) -> None:
-        """Add an attempt and wake the dispatcher."""
-        self._ready.append(attempt)
-        self.wake_dispatcher()
-
-    def wake_dispatcher(self) -> None:
-        """Start the dispatcher's next iteration now, or right after the current one."""
-        self._dispatcher.set()
-
-    def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
-        """Retry writing the outcomes of *attempts* after *delay* seconds."""
-        due_at = time.monotonic() + delay
-        self._delayed.extend((due_at, attempt) for attempt in attempts)
-
-    def take(self, now: float) -> list[Attempt]:
-        """Remove and return as many due attempts as one statement may settle."""
-        if self._delayed:
-            self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
-            self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
-        chunk: list[Attempt] = []
-        size = 0
-        while self._ready and len(chunk) < MAX_CHUNK_SIZE and size < _MAX_CHUNK_CHARS:
-            attempt = self._ready.popleft()
-            chunk.append(attempt)
-            size += len(outcome_of(attempt).result or "")
-        return chunk
-
-    def next_delay(self, now: float) -> float | None:
-        """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""
-        if self._ready:
-            return 0.0
-        if not self._delayed:
-            return None
-        next_due_at = min(due_at for due_at, _ in self._delayed)
-        return max(0.0, next_due_at - now)
 
 
 def outcome_of(attempt: Attempt) -> Outcome:

@@ -21,10 +21,11 @@ from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.platforms import resident_memory
 from sqlalchemy_brooq.worker.claiming.planner import Capacity
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Stage
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Stage
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, HandlerTask
 from sqlalchemy_brooq.worker.execution.runner import Runner
 from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool, prepared_threads
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 
 SHUTDOWN_MESSAGE: Final = "the worker is stopping and its grace period has expired"
 

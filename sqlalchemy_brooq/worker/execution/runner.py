@@ -34,11 +34,12 @@ from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.worker.claiming.limits import has_key_limit
 from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from sqlalchemy_brooq.worker.execution.eventloop import run_in_thread
 from sqlalchemy_brooq.worker.execution.middleware import MiddlewareCall
 from sqlalchemy_brooq.worker.execution.steprecords import StepRecords
 from sqlalchemy_brooq.worker.execution.steps import AttemptSteps, RunBlocking
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.execution.transaction import AttemptTransaction
 from sqlalchemy_brooq.worker.store import JobStore
 

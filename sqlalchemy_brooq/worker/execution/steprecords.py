@@ -28,7 +28,8 @@ from sqlalchemy_brooq.errors import LeaseLost, ResultUnavailable, StepFailed, ma
 from sqlalchemy_brooq.models import read_predecessors
 from sqlalchemy_brooq.states import JobState, Parent
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker
+from sqlalchemy_brooq.worker.execution.attempt import Attempt
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.store import JobStore
 
 LOAD_STEPS: Final = load_steps()

@@ -43,9 +43,9 @@ from sqlalchemy_brooq.util.durations import DurationLike
 from sqlalchemy_brooq.util.forks import ExitIfForked
 from sqlalchemy_brooq.util.signatures import result_annotation
 from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
 from sqlalchemy_brooq.worker.execution.steprecords import StepKey, StepRecords
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 
 RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 

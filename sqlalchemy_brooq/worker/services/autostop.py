@@ -12,9 +12,10 @@ from datetime import timedelta
 from typing import Final, Literal
 
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.events import claim_fields
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 

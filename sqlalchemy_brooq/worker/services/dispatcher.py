@@ -19,9 +19,10 @@ from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.search import JITTER
 from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, lock_order, outcome_of
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler, lock_order, outcome_of
 from sqlalchemy_brooq.worker.execution.events import claim_fields
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import (
     LOCKED_RETRY_DELAY,

@@ -12,8 +12,9 @@ from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.db.sql.leases import ISOLATED_REQUEUES
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import ChunkSize, Service
 from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 

@@ -14,7 +14,7 @@ from sqlalchemy_brooq.db.sql.enqueue import schema_channel
 from sqlalchemy_brooq.db.switchover import is_server_read_only
 from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 

@@ -14,9 +14,10 @@ from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, Stage
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler, Stage
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 from sqlalchemy_brooq.worker.services.autostop import AutoStop
 

@@ -13,8 +13,8 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import advance, drain
 from sqlalchemy_brooq.testing.connection import WorkerCrashed
-from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
 from sqlalchemy_brooq.worker.execution.steprecords import StepRecords
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from tests.contrib.celery.conftest import MakeApp, Run
 
 pytestmark = pytest.mark.extended

@@ -19,12 +19,13 @@ from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.uuid7 import new_id
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, outcome_of
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler, outcome_of
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.execution.runner import Runner
 from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT

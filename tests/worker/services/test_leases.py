@@ -18,10 +18,11 @@ from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.services.leases import Heartbeat
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
