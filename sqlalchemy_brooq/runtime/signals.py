@@ -61,12 +61,11 @@ class StopSignals:
         for sock in sockets:
             sock.close()
 
-    def wait(self, timeout: float) -> bool:
-        """Wait up to *timeout* seconds for a signal, and return whether any has been received so far."""
+    def wait(self, timeout: float) -> None:
+        """Wait up to *timeout* seconds for a signal."""
         self._sockets[0].settimeout(timeout)  # select() would reject a descriptor above 1023
         with contextlib.suppress(TimeoutError, BlockingIOError):
             self._sockets[0].recv(64)
-        return self.count > 0
 
     def stop(self) -> None:
         """Act as if a first signal had been received. May be called from any thread."""

@@ -355,7 +355,7 @@ class Worker:
             elif exiting:
                 self._tracker.settle(attempt, RELEASED)
             else:
-                self._dispatcher.leave_to_reaper([attempt])
+                self._dispatcher.leave_to_reaper(attempt)
 
     def _flush(self) -> int:
         """Wait for the dispatcher to finish, and return the number of outcomes that were not written in time."""

@@ -116,11 +116,10 @@ class Dispatcher(Service):
         self._planner.stop()
         self._orphans.search_now()
 
-    def leave_to_reaper(self, attempts: Collection[Attempt]) -> None:
-        """Stop tracking attempts without settling them. Their jobs stay claimed until their leases expire."""
-        if attempts:
-            self._orphans.add_exempt([attempt.claim for attempt in attempts])
-        self._tracker.remove(attempts)
+    def leave_to_reaper(self, attempt: Attempt) -> None:
+        """Stop tracking *attempt* without settling it. Its job stays claimed until its lease expires."""
+        self._orphans.add_exempt(attempt.claim)
+        self._tracker.remove([attempt])
 
     def is_finished(self) -> bool:
         """Return whether all outcomes are written and no claim or orphan search is outstanding."""
@@ -234,7 +233,7 @@ class Dispatcher(Service):
     def _on_rejected(self, attempt: Attempt, error: Exception) -> None:
         attempt.rejections += 1
         if attempt.rejections > MAX_REJECTIONS:
-            self.leave_to_reaper([attempt])  # otherwise the orphan search would release it at once
+            self.leave_to_reaper(attempt)  # otherwise the orphan search would release it at once
             action = "giving up and letting the lease expire"
         else:
             attempt.outcome = _simplify_outcome(attempt)
@@ -267,12 +266,12 @@ class OrphanRecovery:
         self._next_search = 0.0
         self._lock = threading.Lock()
 
-    def add_exempt(self, claims: list[Claim]) -> None:
-        """Add at least one claim to `exempt`. The thread that stops the worker calls this too."""
+    def add_exempt(self, claim: Claim) -> None:
+        """Add *claim* to `exempt`. The thread that stops the worker calls this too."""
         with self._lock:
             # Forget leases that have certainly expired, so that the list stays bounded.
-            live = [claim for claim in self.exempt if claim.lease.until >= claims[0].claimed_at]
-            self.exempt = live + claims
+            live = [other for other in self.exempt if other.lease.until >= claim.claimed_at]
+            self.exempt = [*live, claim]
 
     def start(self, now: float) -> None:
         """Start searching, for at most one lease. After that, the reaper finds the jobs."""
