@@ -312,7 +312,7 @@ class JobStore:
         statuses = {n - 1: ClaimStatus(is_owned, JobState(state)) for n, is_owned, state in rows}
         return [statuses.get(index, ClaimStatus(is_owned=False, state=None)) for index in range(len(claims))]
 
-    def release(self, known: Sequence[Claim]) -> list[ReapedJob]:
+    def release_orphans(self, known: Sequence[Claim]) -> list[ReapedJob]:
         """Release the orphans: the jobs that this worker owns in the database, but that are not among *known*.
 
         A job is orphaned when its claim commits and the response is lost.

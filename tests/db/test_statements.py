@@ -353,7 +353,7 @@ def test_other_worker_cannot_modify_claim(engine: Engine, store: JobStore, priva
     assert list(other.renew([job])) == [None]
     assert list(other.still_owned([job])) == [False]
     assert other.claim_statuses([job]) == [ClaimStatus(is_owned=False, state=JobState.PROCESSING)]
-    assert other.release([]) == []
+    assert other.release_orphans([]) == []
     assert job_row(engine, job_id) == before
 
 
@@ -601,7 +601,7 @@ def test_reap_ignores_jobs_that_are_not_running(engine: Engine, store: JobStore,
     before = job_row(engine, job_id)
 
     assert store.reap({"t": 1}, 10) == []
-    assert store.release([]) == []
+    assert store.release_orphans([]) == []
     assert job_row(engine, job_id) == before
 
 
@@ -610,7 +610,7 @@ def test_release_leaves_expired_lease_to_reaper(engine: Engine, store: JobStore)
     claim(store)
     expire(engine, job_id)
 
-    assert store.release([]) == []
+    assert store.release_orphans([]) == []
     store.reap({}, 10)
     assert (job_row(engine, job_id)["attempts"], job_row(engine, job_id)["requeues"]) == (1, 1)
 
@@ -642,7 +642,7 @@ def test_release_requeues_orphaned_claims(engine: Engine, store: JobStore) -> No
     with engine.begin() as other:
         other.execute(text("INSERT INTO outbox VALUES (:id)"), {"id": lost.id})
         other.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": held.id})
-        released = store.release([known, reclaimed])
+        released = store.release_orphans([known, reclaimed])
 
     after = job_row(engine, lost.id)
     assert {job.id: job.attempts for job in released} == {reclaimed.id: 0, lost.id: 2, empty.id: 0}

@@ -146,7 +146,7 @@ class StoreRules(ClientRules):
             and (row.id, row.claimed_at) not in keys
             and self.snapshot.is_unlocked(row.id)
         }
-        assert {job.id for job in client.store.release(known)} == ends.keys()
+        assert {job.id for job in client.store.release_orphans(known)} == ends.keys()
         self.expect(ends=ends)
 
     @rule(who=st.sampled_from([0, 1, None]), guarded=st.booleans(), batch=st.integers(1, 5), leases=EXPIRING_LEASES)

@@ -106,7 +106,7 @@ def permanent_failure(error: BaseException) -> Outcome | None:
     return Outcome(Event.DEAD, error=text)
 
 
-def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+def preserve_for_newer_worker(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     """Return a preserved attempt if the task cannot read the payload of a recent job, otherwise ``None``.
 
     During a rolling deployment, newer code may have enqueued the job, and a newer worker will be able to run it.
@@ -120,7 +120,7 @@ def postpone_for_newer_worker(claim: Claim, options: ResolvedOptions, error: Bas
     return Outcome(Event.FAILED, delay=delay, refund=True, error=format_error(error))
 
 
-def postpone_after_switchover(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
+def preserve_after_switchover(claim: Claim, options: ResolvedOptions, error: BaseException) -> Outcome | None:
     """Return a preserved attempt if the handler has failed after a read-only server rejected one of its writes.
 
     That happens after a database switchover, and the next attempt gets a new connection. Return ``None`` for other

@@ -236,9 +236,9 @@ class Runner:
             return error.outcome
         if attempt.connecting and _is_unavailable(error):
             return retry.preserved(counted_attempts(claim), options, error)  # the handler was never called
-        if self._expects_deployments and (outcome := retry.postpone_for_newer_worker(claim, options, error)):
+        if self._expects_deployments and (outcome := retry.preserve_for_newer_worker(claim, options, error)):
             return outcome
-        if outcome := retry.postpone_after_switchover(claim, options, error):
+        if outcome := retry.preserve_after_switchover(claim, options, error):
             return outcome
         retryable = attempt.transaction_failed
         outcome = retry.decide(counted_attempts(claim), options, error, claim.cause, retryable=retryable)

@@ -360,7 +360,7 @@ class AttemptSteps:
             self._record_ending(_Ending(_Reason.INTERRUPTION, cause))
             raise cause from error
         text = retry.final_error(call.attempts, self._handler.options, error)
-        if text is None or retry.postpone_after_switchover(self._claim, self._handler.options, error):
+        if text is None or retry.preserve_after_switchover(self._claim, self._handler.options, error):
             self._end_attempt(
                 _Ending(_Reason.CANCEL if find_exception(error, CancelJob) else _Reason.RETRY, error, name)
             )

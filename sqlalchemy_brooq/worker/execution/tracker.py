@@ -98,7 +98,7 @@ class AttemptTracker:
         claim, options = attempt.claim, attempt.handler.options
         outcome = (
             retry.permanent_failure(error)
-            or retry.postpone_after_switchover(claim, options, error)
+            or retry.preserve_after_switchover(claim, options, error)
             or retry.failure(counted_attempts(claim), options, error)
         )
         if min_delay and outcome.delay is not None:

@@ -245,7 +245,9 @@ class Dispatcher(Service):
         log.error(message, claim.topic, claim.id, error, action, exc_info=error, extra=extra)
 
     def _release_orphans(self, now: float) -> None:
-        released = self._store.release([attempt.claim for attempt in self._tracker.all()] + self._orphans.exempt)
+        released = self._store.release_orphans(
+            [attempt.claim for attempt in self._tracker.all()] + self._orphans.exempt
+        )
         if released:
             self._tracker.reporter.released(released)
             self._planner.search_now()

@@ -218,7 +218,7 @@ class FakeStore:
     def settle_and_claim(self, *_: object) -> DispatchResult:
         raise ConnectionError
 
-    def release(self, _: object) -> list[ReapedJob]:
+    def release_orphans(self, _: object) -> list[ReapedJob]:
         self.searches += 1
         return []
 
