@@ -14,12 +14,12 @@ from sqlalchemy_brooq.db.sql.enqueue import schema_channel
 from sqlalchemy_brooq.db.switchover import is_server_read_only
 from sqlalchemy_brooq.states import CANCEL_PREFIX, RESOLVE_WAKEUP
 from sqlalchemy_brooq.util.log import log
-from sqlalchemy_brooq.worker.execution.attempt import AttemptTracker
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 
 PING_INTERVAL: Final = 5.0
-"""Seconds without a notification before the connection is tested. A broken connection is silent too."""
+"""Seconds without a notification before the connection is pinged. A broken connection looks like an idle one."""
 RESPONSE_TIMEOUT: Final = 3.0
 """Seconds that the server may take to respond, on top of any deliberate wait."""
 
