@@ -34,7 +34,10 @@ _lock: Final = fork_safe_lock()
 """Protects the state of all claims, which is cheaper than creating a lock per job."""
 
 running_claim: Final[ContextVar[Claim | None]] = ContextVar("brooq_claim", default=None)
-"""The claim whose handler is running. Each attempt has its own context, so this is never reset."""
+"""The claim of the handler that runs in the current context.
+
+Each attempt has its own context, so the variable is never reset.
+"""
 
 
 @dataclass(frozen=True, eq=False)
@@ -95,7 +98,7 @@ class Claim:
 
     @property
     def lease(self) -> Lease:
-        """Which worker holds the job, and until when. The lease is renewed while the handler runs."""
+        """Which worker owns the job, and until when. The lease is renewed while the handler runs."""
         return Lease(self._state.worker, self._state.locked_until)
 
     @property
@@ -417,31 +420,37 @@ class ClaimState:
     """Seconds from the start of the handler until the outcome was decided."""
     cause: Interruption | None = None
     wakeup: threading.Event | None = None
-    """Created by the first call to `Claim.wait`."""
+    """The event that `Claim.wait` sleeps on and `interrupt` sets. The first call of `Claim.wait` creates it."""
     open_steps: Callable[[Claim], Steps] | None = None
     steps: Steps | None = None
-    """Created by the first step or sleep."""
+    """The result of `open_steps`, which is called on the handler's first step, sleep, wait or `Claim.parents`."""
     step_listeners: tuple[Callable[[str, BaseException], None], ...] = ()
-    """Are called with the name and the exception of a failed step, if the attempt does not end with that exception."""
+    """Callbacks that get the name and the exception of a failed step, if the attempt does not end with that exception.
+
+    Middleware never sees such an exception, so the Sentry integration listens here.
+    """
     has_progressed: bool = False
-    """Whether this attempt has stored a step or a message, which has renewed the attempts in the job's row."""
+    """Whether this attempt has stored the result of a step or received a message.
+
+    Such progress restarts the count of attempts in the job's row, so the current attempt counts as the first.
+    """
     batch: Batch | None = None
-    """Set while a transactional handler runs."""
+    """The implementation of `Claim.next_batch`. It is only set while a transactional handler runs."""
     batch_error: BaseException | None = None
-    """The first exception of `Claim.next_batch`."""
+    """The first exception that `Claim.next_batch` has raised. It fails the attempt even if the handler catches it."""
     chained: tuple[Job, ...] = ()
     callbacks: tuple[Callable[[Any], Any], ...] = ()
     closed: bool = False
-    """Whether further jobs and callbacks are rejected, because they would be lost."""
+    """Whether `Claim.chain` and `Claim.on_success` raise, because the worker would no longer see what they add."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # A copy, as in a process pool, is closed: the worker would never see its jobs and callbacks.
+        # A pickled copy, as in a process pool, is closed: the worker would never see its chained jobs and callbacks.
         attempts: dict[str, Any] = {"max_attempts": self.max_attempts, "has_progressed": self.has_progressed}
         create = partial(ClaimState, cause=self.cause, closed=True, **attempts)
         return create, (self.worker, self.locked_until, self.meta)
 
     def read_meta(self) -> dict[str, Any]:
-        """Decode `meta`, ignoring anything but an object: plain SQL can write any JSON."""
+        """Return the job's ``meta`` as a dict. It is empty if plain SQL has stored anything but a JSON object."""
         try:
             meta = json.loads(self.meta or "{}")
         except (ValueError, RecursionError):
@@ -449,20 +458,23 @@ class ClaimState:
         return meta if isinstance(meta, dict) else {}
 
     def interrupt(self, cause: Interruption) -> None:
-        """Set the cause, replacing an earlier one, and wake the handler if it is waiting."""
+        """Ask the handler to stop because of *cause*, replacing an earlier cause, and wake it from `Claim.wait`."""
         with _lock:
             self.cause = cause
         if self.wakeup is not None:
             self.wakeup.set()
 
     def try_close(self) -> bool:
-        """Close the claim unless it has callbacks, which may add to it. Return whether it was closed."""
+        """Set `closed` unless there are ``on_success`` callbacks, and return whether the claim is now closed.
+
+        A callback may still chain jobs or add callbacks, so `drain_callbacks` closes the claim in that case.
+        """
         with _lock:
             self.closed = not self.callbacks
             return self.closed
 
     def drain_callbacks(self) -> Iterator[Callable[[Any], Any]]:
-        """Yield the callbacks in order, including those added meanwhile, then close the claim."""
+        """Yield the ``on_success`` callbacks in order, including any that they add, and then set `closed`."""
         while not self.closed:
             with _lock:
                 pending, self.callbacks = self.callbacks, ()

@@ -42,13 +42,13 @@ from sqlalchemy_brooq.util.ticks import validate_cron, validate_timezone
 MAX_INTEGER: Final = 2**31 - 1
 """The largest value of PostgreSQL's ``integer`` type."""
 NEVER: Final = timedelta.max
-"""The value of a timeout that was given as ``"never"``. No attempt reaches it, so it needs no special case."""
+"""The stored value of a timeout of ``"never"``. It is so long that comparisons need no special case for it."""
 SCHEDULE_OPTIONS: Final = ("cron", "every", "timezone", "missed", "catch_up", "overlap")
 """The handler options that are also arguments of `Schedule`."""
 ENV_PREFIX: Final = "QUEUE_"
 TOKEN_VARIABLE: Final = "QUEUE_API_TOKEN"  # noqa: S105 - the name of a variable
 MIN_TOKEN_LENGTH: Final = 16
-"""For a dashboard that other hosts may be able to reach."""
+"""The minimum length of an access token, unless the dashboard can only be reached from its own host."""
 
 _MAX_TOKEN_LENGTH: Final = 4_096  # HTTP servers reject longer headers
 _MAX_PORT: Final = 65_535
@@ -56,7 +56,7 @@ _BOOLEANS: Final = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromke
 _ADDRESS_PATTERN: Final = re.compile(r"(?:\[(?P<ipv6>.+)\]|(?P<host>[A-Za-z0-9._-]+)):(?P<port>[0-9]{1,9})")
 _RATE_PATTERN: Final = re.compile(r"(?P<count>[1-9][0-9]{0,8}) ?/ ?(?P<period>[0-9a-z.]+)")
 _UPPER_BOUNDS: Final = {"attempt_timeout": "max_execution_timeout", "backoff_base": "backoff_max"}
-"""Settings that must not exceed another setting."""
+"""Maps a setting to the setting whose value it must not exceed."""
 _SYNONYMS: Final = {
     "max_attempts": ("max_retries", "max_tries", "retries", "retry"),
     "attempt_timeout": ("soft_time_limit", "time_limit", "timeout"),
@@ -68,7 +68,10 @@ _SYNONYMS: Final = {
     "global_concurrency": ("concurrency", "max_concurrency"),
     "local_concurrency": ("concurrency", "max_concurrency"),
 }
-"""Our names, each with those from other queues, for which the closest spelling would be a misleading suggestion."""
+"""Maps our keywords to their names in other job queues, such as Celery's ``countdown`` for ``delay``.
+
+Error messages use it for "did you mean", where the closest spelling would be a misleading suggestion.
+"""
 _SERVER_SETTINGS: Final = ("listen_address", "allow_public", "api_token")
 """The settings of the HTTP servers, which a worker inside the application does not start."""
 
@@ -91,13 +94,13 @@ _warned_variables: set[str] = set()
 
 
 class Kind(NamedTuple):
-    """The type of a setting."""
+    """The type of a setting, such as integer or duration: how its values are validated, parsed and displayed."""
 
     name: str
     check: Callable[[Any], object]
     """Returns the value to store, or raises ``ValueError`` (also for a value of the wrong type)."""
     parse: Callable[[str], object] = str
-    """Converts an environment variable for `check`. An invalid string is passed on, for `check` to reject."""
+    """Converts the text of an environment variable. Invalid text is returned unchanged, so that `check` rejects it."""
     display: Callable[[Any], object] = lambda value: value
 
 
@@ -248,7 +251,10 @@ class Setting(Generic[_Stored, _Given]):
 
     kind: Kind
     default: object = None
-    """The default as a user would write it. With `derived`, the value that selects the derived default."""
+    """The default as a user would write it, such as ``"30s"``.
+
+    If the setting has a `derived` default, this is the placeholder that selects it: ``None`` or ``"0"``.
+    """
     rule: Rule = _UNCONSTRAINED
     _: KW_ONLY
     help: str
@@ -611,7 +617,10 @@ _settings_class(ResolvedOptions)  # as a decorator, it would make mypy read inhe
 
 
 class CallKeywords(TypedDict, total=False):
-    """The options except ``transactional``, for type checkers, which cannot derive them from a dataclass."""
+    """The handler options except ``transactional``, as a ``TypedDict`` for annotating ``**options``.
+
+    Type checkers cannot derive keyword arguments from a dataclass, so this repeats the fields of `HandlerOptions`.
+    """
 
     max_attempts: int | None
     attempt_timeout: DurationLike | None
@@ -656,9 +665,10 @@ def find_unknown(names: Iterable[str], known: Collection[str], noun: str) -> lis
 
 
 def suggest_name(name: str, known: Collection[str], spell: Callable[[str], str] = str, prefix: str = "") -> str:
-    """Like `suggest`, for a setting or option, which may have its name from another queue.
+    """Return ``", did you mean X?"`` for the unknown setting or option *name*, or an empty string.
 
-    *spell* converts a keyword to the form of *name* and of the *known* names, such as that of a variable.
+    Names from other job queues are looked up in `_SYNONYMS` first, and then similar spellings among the *known* names.
+    *spell* converts a keyword to the form of *name*, as ``str.upper`` does for an environment variable.
     """
     ours = [spell(keyword) for keyword, synonyms in _SYNONYMS.items() if name in map(spell, synonyms)]
     matches = [prefix + each for each in ours if each in known]
@@ -672,9 +682,10 @@ def _validate(
     noun: str = "setting",
     find_more: Callable[[Mapping[str, Any], Mapping[str, object]], Iterable[str]] = lambda _values, _given: (),
 ) -> dict[str, Any]:
-    """Return a value for each of *settings*, or raise `ConfigError`.
+    """Return the validated *given* value or the default for each of *settings*, or raise `ConfigError`.
 
-    *label* names a setting in messages. *find_more* returns further problems with the valid values and those *given*.
+    *label* returns what a setting is called in messages, such as its environment variable. *find_more* is a further
+    check: it gets the valid values and the *given* ones, and yields messages.
     """
     values: dict[str, Any] = {}
     problems = find_unknown(given, settings, noun)
@@ -693,14 +704,17 @@ def _validate(
 def _find_conflicts(
     values: Mapping[str, Any], given: Mapping[str, object], fallback: str, label: Callable[[str], str] = str
 ) -> Iterator[str]:
-    """Yield a message for each conflict between *values*. *fallback* is the source of those that were not *given*."""
+    """Yield a message for each pair of *values* that cannot be combined, such as ``cron`` and ``every``.
+
+    A message marks a value that was not *given* with *fallback*, which names its source, such as ``"default"``.
+    """
 
     def describe(name: str) -> str:
         return format_timeout(values[name]) + ("" if name in given else f" ({fallback})")
 
     for name, bound in _UPPER_BOUNDS.items():
         if values.get(name) == NEVER and bound not in given:
-            continue  # it turns the bound off too
+            continue  # "never" also turns off an upper bound that was not given
         if values.get(name) and values.get(bound) and values[name] > values[bound]:
             yield f"{label(name)}: {describe(name)} must not exceed {label(bound)}, which is {describe(bound)}"
 
@@ -731,7 +745,7 @@ def _find_ignored_options(values: Mapping[str, Any], given: Mapping[str, object]
 
 
 def find_ignored_timing(values: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a message for each of the `SCHEDULE_OPTIONS` in *values* that another one keeps from having an effect."""
+    """Yield a message for each schedule option in *values* that has no effect, such as ``timezone`` with ``every``."""
     if values.get("every") and values.get("timezone", "UTC") != "UTC":
         yield (
             f"timezone: {values['timezone']!r} has no effect with every, which counts from the Unix epoch;"
@@ -805,7 +819,10 @@ def _warn_about_unknown_variables(environ: Mapping[str, str]) -> None:
 
 
 def warn_about_unread_variables(config: Config) -> None:
-    """Log the ``QUEUE_*`` variables that would change a setting for which *config* has the default."""
+    """Warn about each ``QUEUE_*`` variable that is set but ignored, because *config* has the default for its setting.
+
+    This happens when an application calls `Queue.run` or `Queue.start` without ``Config.from_env()``.
+    """
     defaults = Config()
     for name, origin in find_origins(os.environ).items():
         setting, value = SETTINGS[name], getattr(config, name)

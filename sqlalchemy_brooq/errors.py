@@ -248,7 +248,7 @@ class MaxExecutionExceeded(Interruption):
 
 
 class LeaseLost(Interruption):
-    """The worker no longer holds the job: it was canceled or requeued, or its lease could not be renewed."""
+    """The worker no longer owns the job: it was canceled or requeued, or its lease could not be renewed."""
 
 
 class Shutdown(Interruption):
@@ -268,7 +268,10 @@ class Suspended(BaseException):
 
 
 class _MessageTimeoutText(str):
-    """Marks the errors of `message_timeout`. An attribute would be lost when asyncio copies one from another thread."""
+    """The message of a ``TimeoutError`` from `message_timeout`. Its class tells that error from other timeouts.
+
+    An attribute on the error would not do, because asyncio copies a ``TimeoutError`` that comes from another thread.
+    """
 
     __slots__ = ()
 
@@ -279,19 +282,25 @@ def message_timeout(name: str) -> TimeoutError:
 
 
 def _is_stored_failure(error: BaseException) -> bool:
-    """Return whether *error* is a `StepFailed` or a `message_timeout`, which every attempt of the job would get."""
+    """Return whether *error* is a *stored failure*: a `StepFailed`, or the timeout of a wait for a message.
+
+    Both are recorded in the database, so every later attempt of the job would get the same error.
+    """
     if isinstance(error, TimeoutError):
         return any(isinstance(text, _MessageTimeoutText) for text in error.args)
     return isinstance(error, StepFailed)
 
 
 def has_stored_failure(error: BaseException) -> bool:
-    """Like `find_stored_failure`, but a cause counts too."""
+    """Return whether *error*, one of its causes or a group member is a `StepFailed` or the timeout of a message."""
     return any(map(_is_stored_failure, related_exceptions(error)))
 
 
 def find_stored_failure(error: BaseException) -> BaseException | None:
-    """Return a stored failure that *error* is or has as a member. One that is only its cause was caught."""
+    """Return the `StepFailed` or the timeout of a message that *error* is, or contains as an exception group.
+
+    Causes are not searched: if the failure is only the cause of *error*, the handler has caught it.
+    """
     if isinstance(error, BaseExceptionGroup):
         return next(filter(None, map(find_stored_failure, error.exceptions)), None)
     return error if _is_stored_failure(error) else None
@@ -317,9 +326,10 @@ def find_exception(error: BaseException, kind: type[E]) -> E | None:
 
 
 def find_misuse(error: BaseException) -> BaseException | None:
-    """Like `find_exception`, for a misuse of this library that another attempt at the job would repeat.
+    """Return the first misuse of this library among *error*, its causes and the members of exception groups.
 
-    Some classes always stand for that, unless `mark_misuse` says otherwise.
+    A misuse is a programming error that a retry would repeat, so it makes the job dead. Errors such as `InvalidJob` and
+    `LifecycleError` count by default, and `mark_misuse` decides for a single exception.
     """
     classes = (ConfigError, InvalidJob, LifecycleError, ProtectedColumn, RegistrationError, ResultUnavailable)
     related = related_exceptions(error)
@@ -327,7 +337,10 @@ def find_misuse(error: BaseException) -> BaseException | None:
 
 
 def mark_misuse(error: E, *, repeats: bool = True) -> E:
-    """Record for `find_misuse` whether another attempt would repeat *error*, and return it."""
+    """Mark *error* as a programming error that makes its job dead without a retry, and return it.
+
+    ``repeats=False`` does the opposite: `find_misuse` then ignores *error*, whatever its class.
+    """
     vars(error)[_IS_MISUSE] = repeats
     return error
 

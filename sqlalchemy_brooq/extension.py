@@ -64,7 +64,7 @@ class Topic(NamedTuple):
     pool: str
     rate_limit: str | None = None
     shares_limit_with: str | None = None
-    """A topic with the same ``rate_limit``, whose tokens this topic spends."""
+    """Another topic with the same ``rate_limit``, whose token bucket this topic shares."""
 
 
 def register(
@@ -75,7 +75,7 @@ def register(
     topics: Mapping[str, Topic],
     schedules: Sequence[Schedule],
 ) -> None:
-    """Register one *handler* for all *topics*, in place of whatever was registered under *name* before.
+    """Register one *handler* for all *topics*, replacing what the extension *name* has registered before.
 
     The handler has no time limit. A call that would change nothing is allowed even after the queue has started.
 
@@ -119,9 +119,10 @@ def handler_thread() -> Iterator[Callable[[Callable[[], object]], None]]:
 
 
 class Producer:
-    """Writes jobs to the database of *queue*. In a handler of a copy of *queue*, it writes to that of the copy.
+    """Enqueues and updates jobs in the database of *queue*.
 
-    Except for `add`, its methods use a second connection pool: the caller may hold the application's last connection.
+    In a handler that runs in a `Queue.copy` of *queue*, it uses the database of that copy. Except for `add`, its
+    methods use a second connection pool, because the caller may have the last connection of the application's pool.
     """
 
     def __init__(self, queue: Queue) -> None:
@@ -138,7 +139,7 @@ class Producer:
             enqueue_and_commit(connection, job)
 
     def add(self, session: Session, job: Job, task_name: str) -> None:
-        """Add *job* to *session*. If the session is closed without a commit, the warning has *task_name*."""
+        """Add *job* to *session*. If the session is closed without a commit, the warning names *task_name*."""
         session.add(job)
         get_state(session).uncommitted.task_names.setdefault(job.topic, set()).add(task_name)
 
@@ -165,7 +166,7 @@ class Producer:
 
 
 class RunningJob:
-    """The job of a *claim* whose handler is running."""
+    """Lets an extension's handler update the row of its running job, and choose the exact outcome of the attempt."""
 
     def __init__(self, claim: Claim) -> None:
         state = claim_state(claim)
@@ -183,7 +184,7 @@ class RunningJob:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the attempt has ended without the handler, as by a cancellation. `Claim.check` then raises."""
+        """Whether the worker has abandoned the handler, as after a cancellation. `Claim.check` then raises."""
         return self._attempt.is_abandoned
 
     def update(self, meta: Mapping[str, Any], *, renew_attempts: bool = False, **columns: Any) -> dict[str, Any]:
@@ -192,7 +193,7 @@ class RunningJob:
         With *renew_attempts*, this attempt counts as the first. A replay does not get *meta*.
 
         Raises:
-            Interruption: The worker no longer holds the job.
+            Interruption: The worker no longer owns the job.
             PreserveAttempt: The database is unavailable.
         """
         if renew_attempts:
@@ -207,7 +208,7 @@ class RunningJob:
         return merged
 
     def retry(self, error: BaseException, delay: timedelta) -> NoReturn:
-        """Make the job ``failed`` for *delay*, whatever its attempts are. The log does not warn about this."""
+        """End the attempt as ``failed`` and retry after *delay*, even if no attempts are left. No warning is logged."""
         raise ExactOutcome(replace(_dead(error), event=Event.FAILED, delay=delay, is_routine=True)) from error
 
     def fail(self, error: BaseException) -> NoReturn:
@@ -215,7 +216,7 @@ class RunningJob:
         raise ExactOutcome(_dead(error)) from error
 
     def abandon(self, error: BaseException) -> None:
-        """Like `fail`, but without waiting for the handler. Any thread may call this."""
+        """Make the job ``dead`` with *error* now, without waiting for the handler. Any thread may call this."""
         if self._attempt.abandon(MaxExecutionExceeded(str(error))):
             self._tracker.settle(self._attempt, _dead(error))
 

@@ -107,7 +107,7 @@ class Queue:
         if engine is None:
             self._state = QueueState(config, metrics_registry, session_factory, worker_engine)
         else:
-            # Given together with an engine, these two belong to it, and must not carry over to the next one.
+            # A session_factory or worker_engine that comes with an engine must not carry over to a later bind().
             self._state = QueueState(config, metrics_registry)
             self.bind(engine, session_factory=session_factory, worker_engine=worker_engine)
 
@@ -583,7 +583,10 @@ def _unknown_argument(name: str) -> TypeError:
 
 @contextlib.contextmanager
 def _logging_invalid(function: Callable[..., Any]) -> Iterator[None]:
-    """Log a ``ValueError``, such as the `InvalidJob` for a topic. Import scanners such as venusian ignore it."""
+    """Log and re-raise a ``ValueError`` from registering *function*, such as the `InvalidJob` for a bad topic.
+
+    Import scanners such as venusian swallow ``ValueError``, so the task would otherwise be missing without a trace.
+    """
     try:
         yield
     except ValueError as error:

@@ -1,8 +1,9 @@
 """The `Schedule` model, and the declarations of schedules in code.
 
-Every tick up to a row's ``fired_until`` has been handled; ``next_at`` only says when to look again. Both are valid for
-the timing in the ``planned_*`` columns. However a row is edited, a difference from those columns makes it due, and it
-restarts from the present. This needs no trigger, and covers bulk updates and plain SQL.
+Every tick up to a row's ``fired_until`` has been handled; ``next_at`` only says when to look again. The ``planned_*``
+columns are a copy of the timing (such as ``cron``) from which both were computed. If an edit makes the timing differ
+from that copy, the row becomes due, and a worker restarts the schedule from the present. This needs no trigger, and
+covers bulk updates and plain SQL.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from sqlalchemy_brooq.util.durations import DurationLike
 DECLARATION_TTL: Final = timedelta(seconds=30)
 """How long a schedule counts as declared after a worker last renewed its declaration."""
 TIMING: Final = ("cron", "every", "timezone", "paused")
-"""The columns that decide which ticks there are."""
+"""The columns that decide when a schedule fires. Each has a copy named ``planned_<column>``."""
 ARGUMENTS: Final = ("name", "topic", "payload", "priority", "paused", "headers", "on_failure", *SCHEDULE_OPTIONS)
 
 _TIMESTAMP: Final = sa.DateTime(timezone=True)
@@ -147,7 +148,8 @@ _EDITED: Final = " OR ".join(f"{name} IS DISTINCT FROM planned_{name}" for name 
 _DUE_AT: Final = (
     f"CASE WHEN {_EDITED} THEN fired_until WHEN NOT paused THEN next_at ELSE NULL::timestamp with time zone END"
 )
-# An UPDATE sees the old value of paused. So this skips the ticks of a pause even if no worker has noticed it.
+# Any UPDATE of a paused row, including the one that resumes it, moves fired_until to the present: it sees the old value
+# of paused. So the ticks during a pause are skipped even if no worker has noticed the pause.
 # It has a subquery because Citus rejects the current time in a CASE.
 _SKIP_PAUSE: Final = func.greatest(
     sa.column("fired_until"), sa.select(_PRESENT).where(SCHEDULE.c.paused).correlate(SCHEDULE).scalar_subquery()
@@ -158,17 +160,17 @@ for _column in (
     Column("fired_until", _TIMESTAMP, nullable=False, server_default=_PRESENT, onupdate=_SKIP_PAUSE),
     *map(_planned_column, TIMING),
     Column("due_at", _TIMESTAMP, sa.Computed(_DUE_AT, persisted=True)),
-    Column("earlier_job_ids", ARRAY(sa.Uuid)),  # those that were unfinished when an operator added an extra job
+    Column("earlier_job_ids", ARRAY(sa.Uuid)),  # jobs that were unfinished when the schedule was run by hand
 ):
     SCHEDULE.append_column(_column)
 sa.Index("brooq_schedule_due", SCHEDULE.c.due_at)
-# The other keyword arguments of Job. They are mapped after all, so that session.add() and merge() write them.
+# job_options has the keywords of Job that have no column here. It is mapped, so session.add() and merge() write it.
 sa.inspect(Schedule).add_property("_job_options", SCHEDULE.c.job_options)
 
 MARK_PLANNED: Final = {f"planned_{name}": SCHEDULE.c[name] for name in TIMING}
-"""The values of an UPDATE that has taken a row's current timing into account."""
+"""The SET clause that copies a row's timing to its ``planned_*`` columns, so that it no longer counts as edited."""
 IS_DECLARED: Final = SCHEDULE.c.declared_at > func.now() - DECLARATION_TTL
-"""Whether a running worker declares the row; NULL for a stored schedule."""
+"""SQL for whether a live worker has this schedule in its code. It is NULL for a schedule that was never declared."""
 
 
 def restart(name: str) -> sa.Update:
@@ -178,7 +180,7 @@ def restart(name: str) -> sa.Update:
 
 
 def to_declaration(schedule: Schedule) -> Declaration:
-    """Return a snapshot of *schedule*."""
+    """Return the column values of a *schedule* that is declared in code, with a fingerprint that changes with them."""
     values = {column: getattr(schedule, column) for column in ARGUMENTS} | {"job_options": schedule._job_options or {}}  # noqa: SLF001
     fingerprint = hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:16]
     documents = {column: json.dumps(values[column]) for column in values if isinstance(SCHEDULE.c[column].type, JSONB)}
@@ -196,7 +198,7 @@ def validate_column(column: str, value: Any) -> Any:
 
 
 def require_one_timing(cron: object, every: object) -> None:
-    """Raise `InvalidJob` unless exactly one of the two is set."""
+    """Raise `InvalidJob` unless exactly one of *cron* and *every* is set."""
     if (cron is None) == (every is None):
         raise InvalidJob(f"a schedule needs either cron or every, got {'neither' if cron is None else 'both'}")
 
@@ -235,7 +237,7 @@ def _changed_columns(schedule: Schedule) -> set[str]:
 def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
     models.use_tables(connection.dialect)
     require_one_timing(schedule.cron, schedule.every)
-    if _changed_columns(schedule).intersection(SCHEDULE_OPTIONS):  # an older row can still be paused
+    if _changed_columns(schedule).intersection(SCHEDULE_OPTIONS):  # a row that breaks this rule can still be paused
         _reject_ignored_timing(schedule)
     if schedule.declared_at and _changed_columns(schedule) - {"paused"}:
         raise InvalidJob(f"schedule {schedule.name!r} is declared in code: change it there, or only set paused")
@@ -243,7 +245,7 @@ def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: S
 
 @event.listens_for(Schedule, "after_update", propagate=True)
 def _after_update(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
-    # A worker would notice the edit too, but it could not tell when it was made, and would drop the ticks since.
+    # Restart the schedule now. A worker would restart it only when it notices the edit, and drop the ticks in between.
     if schedule.last_error or _changed_columns(schedule).intersection(TIMING):
         connection.execute(restart(schedule.name))
 

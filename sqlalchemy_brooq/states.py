@@ -71,7 +71,7 @@ MAX_ERRORS: Final = 10
 PAYLOAD_CLEARED: Final = "payload_cleared"
 """The key in ``meta`` that marks a job whose payload was removed because of ``keep_payload=False``."""
 ENDED_BY_STEP: Final = "ended_by_step"
-"""The key in ``meta`` that marks a job which a failed step or a timed-out wait has ended."""
+"""The key in ``meta`` that marks a job which has ended because a step failed or a message did not arrive in time."""
 RESULT_DROPPED: Final = "result_dropped"
 """The key in ``meta`` that marks a job whose return value could not be stored."""
 HOOK_FOR: Final = "hook_for"
@@ -79,7 +79,8 @@ HOOK_FOR: Final = "hook_for"
 OPAQUE_KEY: Final = "celery_message"
 """The key in a payload or in ``meta`` under which an extension stores serialized arguments.
 
-No mask can match inside that text, so it is always hidden. The value cannot change, because stored jobs have it.
+The dashboard cannot mask single fields inside that text, so it hides all of it. Do not rename the key: stored jobs
+have it.
 """
 CANCEL_ATTRIBUTION: Final = "canceled"
 """The key in ``meta`` that says who canceled the job, and why."""
@@ -88,7 +89,7 @@ REPLAY_ATTRIBUTION: Final = "enqueued"
 PREDECESSORS: Final = "continues"
 """The key in the ``meta`` of a replay that lists the ids of the jobs that it continues, oldest first."""
 INHERITED_META: Final = ("headers", "scheduled_at")
-"""The keys in ``meta`` that a job passes on to its replay and to its hook."""
+"""The keys in ``meta`` that a job passes on to its replay and to its ``on_failure`` job."""
 REPLAY_KEY_PREFIX: Final = "replay:"
 """The prefix of the idempotency key of a replay. The id of the replayed job follows."""
 CHANNEL: Final = "brooq"
@@ -96,7 +97,7 @@ CHANNEL: Final = "brooq"
 CANCEL_PREFIX: Final = "cancel:"
 """The prefix of a cancellation notification. It cannot clash with a topic, which has no colon."""
 RESOLVE_WAKEUP: Final = "resolve:"
-"""The notification for new jobs that have parents, and for messages."""
+"""The ``NOTIFY`` payload that wakes the resolver, for a new job that has parents or for a message to a job."""
 BLOCKED: Final = "blocked"
 """What listings and metrics show instead of ``pending`` for a job that waits for its parents."""
 
@@ -141,7 +142,7 @@ class Parent(NamedTuple):
 
 
 class Lease(NamedTuple):
-    """Which worker holds a job, and until when."""
+    """Which worker owns a job, and until when."""
 
     worker: str
     """The worker's name, as it is stored in ``locked_by``."""

@@ -85,11 +85,17 @@ class TaskKeywords(CallKeywords, JobDefaults, total=False):
 
 
 _CHECKED_LATER: Final = ("debounce_key", "max_delay", "depends_on", "after")
-"""The keywords whose validity depends on others, which a further call of ``using()`` may change."""
+"""The keywords that ``job()`` validates instead of ``using()``.
+
+Their validity depends on other keywords, which a further call of ``using()`` may still change.
+"""
 _FOREIGN_METHODS: Final = ("delay", "delay_on_commit", "apply_async", "defer", "defer_async", "enqueue", "send")
 """The methods with which Celery, Procrastinate, Django and Dramatiq enqueue a task."""
 _FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__defaults__", "__kwdefaults__")
-"""With these, ``inspect.iscoroutinefunction``, on which frameworks and mocks rely, recognizes an async task."""
+"""The attributes that a `Task` copies from its function.
+
+They make ``inspect.iscoroutinefunction``, on which frameworks and mocks rely, recognize an async task.
+"""
 
 
 class JobFactory(HasTopic, Generic[P]):
@@ -145,14 +151,14 @@ class JobFactory(HasTopic, Generic[P]):
         """
         if problems := find_unknown(keywords, JobKeywords.__optional_keys__, "keyword of using()"):
             raise mark_misuse(TypeError("; ".join(problems)))
-        # A second job would find an iterator of parents empty.
+        # Copy an iterator of parents, which the factory's first job would otherwise exhaust.
         given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
         _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
         if problem := _find_hook_mismatch(self, given.get("on_failure")):
             raise InvalidJob(problem)
         inherited = dict(self._keywords)
         if any(given.get(name) not in (None, [], ()) for name in ("available_at", "delay", "depends_on", "after")):
-            inherited.update(available_at=None, delay=None)  # each of these says when the job starts
+            inherited.update(available_at=None, delay=None)  # a new start time or parents replace the default
         if not keywords.get("debounce_key", True):
             inherited.pop("max_delay", None)
         return JobFactory(self.topic, self._parameters, inherited | given)
@@ -224,7 +230,10 @@ def parameters_of(task: JobFactory[...]) -> Parameters:
 
 
 def _find_hook_mismatch(task: JobFactory[...], hook: object) -> str | None:
-    """Return why *hook* could not run with the payload of *task*. A topic cannot be checked."""
+    """Return why the ``on_failure`` task *hook* could not be called with the arguments of *task*, or ``None``.
+
+    A hook that is given as a topic has no known parameters, and is not checked.
+    """
     if isinstance(hook, JobFactory) and (problem := parameters_of(hook).find_mismatch(parameters_of(task))):
         return f"on_failure: {hook.topic!r} does not accept the arguments of {task.topic!r}: {problem}"
     return None
@@ -348,7 +357,10 @@ class Parameters:
         return arguments
 
     def find_mismatch(self, source: Parameters) -> str | None:
-        """Return why a payload of *source* may not fit these parameters. Of the types, only scalars are compared."""
+        """Return why a job of the task with the parameters *source* could not call this task, or ``None``.
+
+        An ``on_failure`` task gets the payload of the failed job. Types are only compared if both are scalars.
+        """
         for name, given in source._codecs.items():
             if name in self._injected:
                 return f"{name!r} is injected, so rename one of the two parameters"
@@ -414,7 +426,11 @@ def _remove_injected(function: Callable[..., Any], injected: frozenset[str]) -> 
 
 
 def _find_session_keyword(session: Parameter, function: Callable[..., Any]) -> str | None:
-    """Return the name of *session* if, passed by position, it could take the place of an injected parameter."""
+    """Return the keyword by which to pass the *session* of a transactional task, or ``None`` to pass it by position.
+
+    A keyword is needed if an injected parameter comes first, as in ``def task(mailer, session)``, and the decorator's
+    wrapper has no named positional parameters: the session could otherwise end up in ``mailer``.
+    """
     is_first = next(iter(get_signature(function).parameters)) == session.name
     if is_first or session.kind is session.POSITIONAL_ONLY:
         return None
@@ -470,7 +486,7 @@ class DefaultKey:
         self._defaults = dict(parameters.defaults)
         for name, default in parameters.defaults.items():
             with suppress(Exception):  # a default need not be valid, as in `name: str = None`
-                self._defaults |= parameters.convert({name: default})[1]  # the same key as if it were given
+                self._defaults |= parameters.convert({name: default})[1]  # the same key as for an explicit value
 
     def render(self, arguments: dict[str, Any]) -> str | None:
         """Return the key for *arguments*, or raise `InvalidJob`. The exceptions of a function are not caught."""

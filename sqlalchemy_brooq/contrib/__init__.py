@@ -1,1 +1,1 @@
-"""Integrations with Flask, FastAPI and Sentry. They use only public names, so you can copy and adapt them."""
+"""Integrations with Flask, FastAPI, Sentry and Celery."""

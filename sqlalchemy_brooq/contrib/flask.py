@@ -59,7 +59,10 @@ def current_queue() -> brooq.Queue:
 
 
 def _expect_discard_after_error(app: Flask, response: Response) -> None:
-    """Prevent the warning about a missing commit. When the session is closed, Flask has handled the exception."""
+    """After an error response, suppress the warning that the session was closed with uncommitted jobs.
+
+    Flask has already handled the exception when it closes the session, so only the status code shows the failure.
+    """
     sessions = app.extensions["sqlalchemy"].session
     if response.status_code >= HTTPStatus.BAD_REQUEST and sessions.registry.has():
         expect_discard(sessions())

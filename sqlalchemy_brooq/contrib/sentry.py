@@ -27,7 +27,7 @@ _VALUES_START: Final = re.compile(
 """Matches where the message of a database error may begin to quote values, as in ``time zone "x" not recognized``."""
 
 _duplicate_records: Final[deque[tuple[Any, ...]]] = deque(maxlen=10_000)
-"""The (event, job id, attempt) of the worker's log records that would only repeat our event."""
+"""The (event, job id, attempt) of log records that Sentry should drop, because the middleware reports the failure."""
 
 
 def install(queue: brooq.Queue) -> None:
@@ -52,7 +52,7 @@ def _report_failures(claim: brooq.Claim) -> Iterator[None]:
         _capture(error, reported_steps)
 
     claim_state(claim).step_listeners += (report_step,)
-    # Another thread may log this before the handler has unwound.
+    # Another thread may log JobDead before the handler's exception has reached this middleware.
     _duplicate_records.append(("JobDead", job_id, claim.attempt))
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()

@@ -1,7 +1,7 @@
 """Protect the job table from alembic's autogenerate and ``alembic check``.
 
-Without `brooq.metadata` among the targets, they would propose to drop the table. With it, they would propose to create
-a missing table without its storage parameters. They reach this module through the ``alembic_brooq`` plugin, or through
+Without `brooq.metadata` among the targets, alembic would propose to drop the table. With it, alembic would propose to
+create a missing table without its storage parameters. This module is called by the ``alembic_brooq`` plugin, or through
 `include_object`.
 """
 

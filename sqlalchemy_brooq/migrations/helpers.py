@@ -55,7 +55,7 @@ def is_skipped(context: MigrationContext) -> bool:
 
 
 def is_applied(op: Op, revision: str) -> bool:
-    """Return whether the table has *revision* already, as after an upgrade that alembic did not get to record."""
+    """Return whether the job table already has *revision*, as after a crash before alembic recorded the upgrade."""
     return not op.get_context().as_sql and read_state(op).revision == revision
 
 
@@ -85,7 +85,7 @@ def begin(op: Op, since: str | None) -> str | None:
 
 
 def initial_revision(context: MigrationContext) -> str | None:
-    """Return the revision that the table had before the first revision of this alembic command called `begin`."""
+    """Return the revision that the job table had when the current alembic command started."""
     return _initial_revisions[context]
 
 

@@ -23,10 +23,10 @@ from sqlalchemy_brooq.migrations.helpers import Op, command_error, initial_revis
 
 SMALL_TABLE_ROWS: Final = 50_000
 SMALL_TABLE_BYTES: Final = 32 * 2**20
-"""Up to both limits, an index is built within tens of milliseconds, so its table may be locked meanwhile."""
+"""A table within both limits is indexed in tens of milliseconds, so it is locked instead of indexed concurrently."""
 
-# The first lock blocks neither reads nor writes. It may take long enough for PostgreSQL to cancel an autovacuum, which
-# the short waits would not. Their timeout applies to each table, while the locks of the previous ones are held.
+# SHARE UPDATE EXCLUSIVE blocks neither reads nor writes, so that lock may wait long enough for PostgreSQL to cancel an
+# autovacuum. The statements then wait 200 ms for each table's exclusive lock, while they hold those of earlier tables.
 _BLOCK: Final = """\
 DO $brooq$
 DECLARE
@@ -95,7 +95,7 @@ class OnlineDDL(ExecutableDDLElement):
 
 
 def extend_tables(op: Op, changes: Sequence[ExecutableDDLElement], indexes: Sequence[Index], since: str) -> None:
-    """Apply *changes* with `OnlineDDL`, and build *indexes*. Running it again completes an interrupted call.
+    """Apply *changes* with `OnlineDDL`, and build *indexes*. An interrupted call can be repeated.
 
     If the table of the indexes may be large, this commits the migration's transaction to build them concurrently.
 

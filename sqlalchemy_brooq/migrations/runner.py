@@ -42,7 +42,7 @@ from sqlalchemy_brooq.util.durations import DurationLike, format_duration, parse
 VERSION_TABLE: Final = "brooq_alembic_version"
 """The table in which `migrate` records the revision. Other alembic environments have their own."""
 LOCK_KEY: Final = int.from_bytes(b"brooqmig", "big")
-"""The key of the advisory lock."""
+"""The key of the advisory lock that allows one migration per database at a time."""
 
 _LOCK_TIMEOUT: Final = timedelta(minutes=1)
 _RETRY_SECONDS: Final = 0.1
@@ -247,16 +247,17 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
     with standard_errors(engine.dialect), engine.connect() as connection:
         connection.execution_options(isolation_level=READ_COMMITTED)  # AUTOCOMMIT could leave half a migration
         if not is_direct(connection):
-            # A lock of the session would pass to the pooler's other clients, so a second transaction holds it.
+            # Behind a pooler, a session-level lock would pass to other clients. So a transaction on a second
+            # connection holds the lock.
             connection.commit()
             with engine.connect().execution_options(isolation_level=READ_COMMITTED) as holder:
                 _wait_for_lock(holder, timeout, local=True)
-                # Unlike the query before it, this leaves no snapshot for CREATE INDEX CONCURRENTLY to wait for.
+                # Unlike a SELECT, a SET leaves no snapshot for CREATE INDEX CONCURRENTLY to wait for.
                 holder.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 0")
                 yield connection
             return
         _wait_for_lock(connection, timeout, local=False)
-        # For the statements outside the migration's transaction. Zero would disable the timeout.
+        # Limit the lock waits of statements outside the migration's transaction too. Zero would disable the timeout.
         limit = f"{max(server_timeout(timeout), 1)}ms"
         original = connection.scalar(set_lock_timeout(local=False), {"limit": limit})
         try:

@@ -37,7 +37,7 @@ def validate_attribution(by: str | None = None, reason: str | None = None) -> At
 
 
 def user_label(name: str) -> str:
-    """Return a user name from the system or a sign-in as a valid ``by``, so that it cannot make an action fail."""
+    """Return the name of an OS or dashboard user, truncated and cleaned so that it is always a valid ``by``."""
     return UNSTORABLE_CHARACTER.sub("\N{REPLACEMENT CHARACTER}", name)[:MAX_NAME_LENGTH]
 
 

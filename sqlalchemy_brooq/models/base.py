@@ -128,7 +128,10 @@ def require_postgresql(dialect: Dialect) -> None:
 
 
 def use_tables(dialect: Dialect) -> None:
-    """Check *dialect*, and make the schema final: from now on, SQLAlchemy's caches may hold SQL that names it."""
+    """Raise unless *dialect* is PostgreSQL, and record that the tables are in use, so that `set_schema` now raises.
+
+    From now on, SQLAlchemy's caches may contain SQL with the name of the current schema.
+    """
     global _tables_used  # noqa: PLW0603
     require_postgresql(dialect)
     _tables_used = True

@@ -65,7 +65,7 @@ DEFAULT_MAX_DELAY_FACTOR: Final = 10
 BLOCKED_UNTIL: Final = datetime(MAXYEAR, 1, 1, tzinfo=UTC)
 """The ``available_at`` of a job that waits for its parents. Drivers can't read ``infinity``."""
 UNRESOLVED: Final = UUID(int=2**128 - 1)
-"""The ``waits_for`` of a job whose parents have yet to be examined. It sorts after all of them."""
+"""The ``waits_for`` of a job whose parents the resolver has yet to examine. It sorts after all real job ids."""
 PROTECTED_COLUMNS: Final = frozenset(
     {"state", "attempts", "requeues", "claimed_at", "locked_by", "locked_until", "last_error", "result"}
     | {"errors", "progress", "waits_for", "awaited", "receiving", "hook_id"}
@@ -83,7 +83,7 @@ _hooks_enabled: Final = ContextVar("brooq_enqueue_hooks", default=True)
 
 
 class NowPlus(FunctionElement[datetime]):
-    """The time of the statement plus *delay*: a relative ``available_at`` or ``expires_at`` until the job is written.
+    """SQL for the time of the statement plus *delay*. A new job has it in ``available_at`` or ``expires_at``.
 
     Being an expression, it is computed by the database even if the ORM writes it, as after ``session.merge()``.
     """
@@ -102,9 +102,10 @@ def _compile_now_plus(element: NowPlus, compiler: SQLCompiler, **options: Any) -
 
 
 class AfterParents(dict["Job | UUID", bool]):
-    """The ``available_at`` of a job with dependencies until it is written: its parents, and whether each is required.
+    """The parents of a new job, each with whether it must succeed (``depends_on``) or only end (``after``).
 
-    As the value of a column, it is copied by ``session.merge()`` and restored by a rollback.
+    The job keeps this dict in ``available_at`` until it is inserted. As the value of a column, it is copied by
+    ``session.merge()`` and restored by a rollback.
     """
 
 
@@ -132,7 +133,7 @@ def _state_in(states: frozenset[JobState]) -> str:
 
 
 class _StateText(sa.TypeDecorator[JobState]):
-    """Text that is read as a `JobState`. Unlike ``Enum``, it lets expressions on the column have any other value."""
+    """A text column that is read as a `JobState`. Unlike ``Enum``, it allows other strings in SQL expressions."""
 
     impl = sa.Text
     cache_ok = True
@@ -374,7 +375,10 @@ Index("job_key_ready", Job.topic, Job.priority, _KEY_HASH, Job.available_at, Job
 Index("job_key_order", Job.topic, _KEY_HASH, Job.created_at, Job.id, postgresql_where=_KEY_ORDER)
 
 DEBOUNCING: Final = text("debounce_key IS NOT NULL AND state = 'pending' AND claimed_at IS NULL")
-"""Nothing resets ``claimed_at``, so a requeued job cannot collide with its successor."""
+"""The condition of the index ``job_debounce``: jobs with a debounce key that were never claimed.
+
+Nothing resets ``claimed_at``, so a requeued job cannot collide with a newer job that has the same key.
+"""
 Index("job_debounce", Job.topic, Job.debounce_key, unique=True, postgresql_where=DEBOUNCING)
 
 # A row never enters this index through an update, so no statement of a worker can conflict with a producer's insert.
@@ -388,7 +392,7 @@ Index("job_awaited", Job.id, postgresql_where=text(f"awaited AND {_state_in(TERM
 _HOOK_DUE: Final = f"on_failure IS NOT NULL AND hook_id IS NULL AND {_state_in(UNSUCCESSFUL)}"
 Index("job_hook_due", Job.id, postgresql_where=text(_HOOK_DUE))
 
-# What the other modules know about the columns. A new column is an option unless it is listed as something else.
+# Groups of columns for the other modules. A new column is in OPTION_COLUMNS unless another group here lists it.
 BASIC_COLUMNS: Final = ("id", "topic", "priority", "payload", "meta")
 """The columns that every way of inserting a job can write, including COPY."""
 _PLAIN_COLUMNS: Final = frozenset({*BASIC_COLUMNS, "available_at", "expires_at"})
@@ -396,13 +400,16 @@ _NOT_PLAIN_COLUMNS: Final = tuple(column.name for column in JOB.c if column.name
 OPTION_COLUMNS: Final = tuple(
     name for name in _NOT_PLAIN_COLUMNS if name not in {*PROTECTED_COLUMNS, "created_at", "updated_at"}
 )
-"""The columns that store an optional argument of `Job`. They are inserted, shown and masked without further code."""
+"""The columns that store an optional argument of `Job`, such as ``unique_key`` or ``on_failure``.
+
+The code that inserts, shows and masks jobs loops over them, so a new one needs no change there.
+"""
 KEY_COLUMNS: Final = tuple(name for name in OPTION_COLUMNS if name.endswith("_key"))
-"""The options that are keys: short strings, which a task can build from its arguments."""
+"""The ``*_key`` columns: short strings, which a task can build from its arguments."""
 CONFLICT_COLUMNS: Final = tuple(
     name for name in OPTION_COLUMNS if any(index.unique and name in index.columns for index in JOB.indexes)
 )
-"""The options that have a unique index. A new job has at most one, and a periodic task has none."""
+"""The key columns that have a unique index. A new job has a value in at most one, and a periodic task in none."""
 
 # SQLAlchemy 2.0 has no construct for storage parameters.
 _STORAGE: Final = ", ".join(f"{name} = {value}" for name, value in STORAGE_PARAMETERS.items())
@@ -454,16 +461,16 @@ def parents_of(job: Job) -> Mapping[Job | UUID, bool]:
 def is_plain(job: Job) -> bool:
     """Return whether the row of the new *job* can be inserted without regard to other jobs and transactions.
 
-    A plain job has no parents, and no value in any column that is not known to be harmless.
+    A plain job has no parents, and has values only in the `BASIC_COLUMNS`, ``available_at`` and ``expires_at``.
     """
     values = job.__dict__
     return not parents_of(job) and all(values.get(name) is None for name in _NOT_PLAIN_COLUMNS)
 
 
 def conflict_key(job: Job) -> tuple[str, str, str] | None:
-    """Return (topic, key, column) if the new *job* has a key with a unique index. It is equal for duplicates.
+    """Return (topic, key, column) if the new *job* has an idempotency, unique or debounce key, and otherwise ``None``.
 
-    Writing such a job may have to wait for another transaction.
+    Duplicate jobs get equal tuples. Inserting a job with such a key may have to wait for another transaction.
     """
     values = job.__dict__
     for name in CONFLICT_COLUMNS:
@@ -545,7 +552,7 @@ def _validate_on_assignment(column: str, validate: Callable[[Any], Any]) -> None
         if is_computed:
             return value
         value = validate(value)
-        if column in CONFLICT_COLUMNS and instance_state(job).key is None:  # a replay may have two
+        if column in CONFLICT_COLUMNS and instance_state(job).key is None:  # a stored replay may have two keys
             _require_single_key({**job.__dict__, column: value})
         return value
 

@@ -17,7 +17,7 @@ class Outcome:
     delay: timedelta | None = None
     """How long the job waits before its next attempt; ``None`` keeps its ``available_at``."""
     refund: bool = False
-    """Whether the attempt is subtracted from ``attempts`` again."""
+    """Whether the attempt does not count: the increment of ``attempts`` by the claim is undone."""
     error: str | None = None
     """The new ``last_error``; ``None`` keeps the old one."""
     result: str | None = None
@@ -30,20 +30,23 @@ class Outcome:
     result_dropped: bool = False
     """Whether the handler returned a value that could not be stored."""
     ended_by_step: bool = False
-    """Whether a `StepFailed` or the timeout of a wait has ended the job, so that its replay repeats such failures."""
+    """Whether a `StepFailed` or the timeout of a wait has ended the job. A replay tries that step or wait again."""
     is_routine: bool = False
     """Whether a failure is part of the task's normal work, such as polling, so that the log does not warn about it."""
     receiving: tuple[str, ...] = ()
-    """The names of the messages that end the `delay` early."""
+    """The names of the messages for which the job waits. The arrival of one of them ends the `delay` early."""
     hold: Literal["key", "topic"] | None = None
-    """Whether the other jobs of the key or of the topic wait for the `delay` too."""
+    """The ``hold`` of a `Snooze`: the other jobs of the concurrency key or of the topic wait for the `delay` too."""
     prefetched: bool = False
-    """Whether the job was prefetched, and is given back instead of started."""
+    """Whether the job was prefetched, and is released without having started."""
     next_batch: bool = False
-    """Whether the job is requeued because it has committed a batch. Only its own transaction can write this."""
+    """Whether the job becomes pending for its next batch. Only the handler's transaction can write this outcome."""
 
     def simplified(self) -> Outcome | None:
-        """Return this outcome without the least important data that the database may reject, if it has any."""
+        """Return a simpler outcome to try after the database has rejected this one, or ``None`` if there is none.
+
+        Each call takes the next step: escape non-ASCII text, drop the traceback and the progress, drop the result.
+        """
         if (escaped := self._escaped()) != self:  # the database's encoding may lack a character
             return escaped
         if self.traceback or self.progress:
@@ -79,8 +82,8 @@ SUCCESS: Final = Outcome(Event.DONE)
 RELEASED: Final = Outcome(Event.REQUEUED, refund=True)
 """The outcome that makes a job pending again without counting the attempt."""
 RELEASED_PREFETCHED: Final = replace(RELEASED, prefetched=True)
-"""The outcome of a prefetched job that is given back instead of started."""
+"""The outcome of a prefetched job that is released without having started."""
 NEXT_BATCH: Final = Outcome(Event.REQUEUED, next_batch=True)
-"""The outcome of a batch that more rows may follow."""
+"""The outcome of an attempt that has processed a batch from `Claim.next_batch`, if more rows may follow."""
 JOB_EXPIRED: Final = Outcome(Event.CANCELED, refund=True, error="Expired: the job expired while waiting to run")
 """The outcome of a job that reached its ``expires_at`` before the handler started."""

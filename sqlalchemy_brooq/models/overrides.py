@@ -32,7 +32,7 @@ def validate_override(values: Mapping[str, Any]) -> None:
 
 
 def apply_override(declared: Mapping[str, Any], override: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the *declared* options with the valid limits of *override* in their place."""
+    """Return the handler options *declared* in code, with the valid limits of *override* replacing theirs."""
     limits, _ = split_override(override)
     options = {**declared, **limits}
     if "rate_limit" in limits:

@@ -16,7 +16,7 @@ LIMIT: Final = MovableTable(
     sa.Column("topic", sa.Text, primary_key=True),
     sa.Column("spent_until", sa.DateTime(timezone=True)),
 )
-"""One row per limited topic. Its lock serializes the topic's claims."""
+"""One row per topic with limits. Locking it serializes the topic's claims, and ``spent_until`` is its token bucket."""
 
 PAUSE: Final = MovableTable(
     "brooq_pause",
@@ -34,7 +34,7 @@ HOLD: Final = MovableTable(
     sa.Column("topic", sa.Text, primary_key=True),
     sa.Column("held_until", sa.DateTime(timezone=True), primary_key=True),
 )
-"""The holds on whole topics. Every claim reads all of them, so those on keys are kept apart."""
+"""The holds on whole topics. Every claim reads all of these rows, so the holds on single keys are in `KEY` instead."""
 
 KEY: Final = MovableTable(
     "brooq_key",
@@ -95,7 +95,7 @@ MESSAGE: Final = MovableTable(
     # In the order of the primary key, outdated statistics could make the planner read all of that index instead.
     Index("brooq_message_unresolved", "name", "job_id", postgresql_where=text("NOT resolved")),
 )
-"""The messages that were sent to jobs. A row with ``timed_out`` takes the place of one that did not come in time."""
+"""The messages that were sent to jobs. A row with ``timed_out`` records that a message did not arrive in time."""
 
 WAIT: Final = MovableTable(
     "brooq_wait",

@@ -53,7 +53,7 @@ def parse_job_id(job_id: UUID | str, name: str = "job id") -> UUID:
 
 
 def validate_name(name: str, kind: str, error: type[ValueError] = InvalidJob) -> str:
-    """Return the *name* of a step or message, as *kind* says, as a plain ``str``; or raise *error*."""
+    """Return *name* as a plain ``str``, or raise *error*. *kind*, such as ``"message"``, says what is being named."""
     if not (isinstance(name, str) and 0 < len(name) <= MAX_NAME_LENGTH) or UNSTORABLE_CHARACTER.search(name):
         raise mark_misuse(error(f"a {kind} name must be 1 to {MAX_NAME_LENGTH} characters, got {short_repr(name)}"))
     return str.__str__(name)

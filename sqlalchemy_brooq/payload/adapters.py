@@ -100,7 +100,7 @@ class PydanticAdapter:
         return self._validate(self._adapter.validator.validate_json, text)
 
     def validate(self, value: Any) -> Any:
-        """Return what the annotation makes of the Python object *value*, or raise `PayloadMismatch`."""
+        """Validate the Python object *value* by the annotation and return the result, or raise `PayloadMismatch`."""
         return self._validate(self._object_adapter.validate_python, [value])
 
     def validate_json_form(self, value: Any, text: str) -> Any:
@@ -113,7 +113,7 @@ class PydanticAdapter:
             self._validate(adapter.validate_json, f"[{text}]")
         if json.loads(text) == value:
             return loaded
-        # The other parts must fit as they are: a UUID is not a str, although its JSON is.
+        # The parts that are Python objects must match as they are: a UUID is not a str, although its JSON is.
         validate = partial(self._validate, partial(adapter.validate_python, strict=False), [value])
         expected = validate()
         change = find_change(expected, loaded, json_forms)
@@ -123,7 +123,10 @@ class PydanticAdapter:
 
     @cached_property
     def _object_adapter(self) -> Any:
-        """The adapter for producers. It rejects unknown keys of a TypedDict or dataclass, which a worker would drop."""
+        """The ``TypeAdapter`` that validates arguments when a job is created.
+
+        It rejects unknown keys of a ``TypedDict`` or dataclass, which a worker would silently drop.
+        """
         if self._declared.isdisjoint(("typed-dict", "dataclass")):
             return self._adapter
         annotation, config = self._annotation, self._config | {"extra": "forbid"}
@@ -134,7 +137,7 @@ class PydanticAdapter:
         return find_unset(value) if "model" in self._declared else []
 
     def dump(self, value: Any, omit: list[ModelField], *, by_alias: bool) -> Any:
-        """Convert *value* to what `encode_payload` accepts."""
+        """Return the JSON form of *value* without the fields *omit*, or *value* itself if that fails."""
         try:
             marked = mark_as_set(value, omit) if omit else value
             return self._dump(marked, by_alias=by_alias, exclude_unset=bool(omit))
@@ -154,7 +157,7 @@ class PydanticAdapter:
 
     @property
     def has_serializers(self) -> bool:
-        """Whether the annotation may convert even a value that is JSON already."""
+        """Whether the annotation may have a custom serializer, which must run even for a value that is already JSON."""
         return "serialization" in self._declared
 
     def _dump(self, value: Any, **options: Any) -> Any:

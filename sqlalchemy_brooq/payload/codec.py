@@ -38,7 +38,7 @@ _PYDANTIC_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64
 
 
 def make_argument_codec(name: str, annotation: Any) -> Codec:
-    """Return the codec for a value that a worker must rebuild, or raise `TypeError` for an unsupported annotation."""
+    """Return the codec for a task's argument or a step's result, or raise `TypeError` for an unsupported annotation."""
     if mapped := next(filter(is_mapped, union_classes(annotation)), None):
         raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
     return Codec(name, annotation)
@@ -78,7 +78,9 @@ class Codec:
         return self._adapter.load(value)
 
     def convert(self, value: Any) -> tuple[Any, Any]:
-        """Return *value* as JSON and as a value of the annotation. It may be given in either form, or in a mixture.
+        """Return the JSON to store for the argument *value*, and the argument as validated by the annotation.
+
+        The caller may pass the Python object, its JSON form (such as a string for a ``UUID``), or a mixture of both.
 
         Raises:
             PayloadError: It is invalid, or a worker would not restore it.
@@ -106,7 +108,7 @@ class Codec:
         return trip.stored, expected
 
     def dump_result(self, value: Any, *, is_json: bool) -> Any:
-        """Return the JSON form of *value*, or *value* itself if it does not match. Unlike `convert`, it rejects none.
+        """Return the JSON form of a result. If it does not match the annotation, return it unchanged.
 
         Args:
             value: A result, which need not be rebuilt from its JSON.
@@ -119,7 +121,7 @@ class Codec:
         return self._adapter.dump_result(value)
 
     def _validate(self, value: Any) -> Any:
-        """Return what the annotation makes of the Python object *value*, or raise `PayloadMismatch`."""
+        """Validate the Python object *value* by the annotation and return the result, or raise `PayloadMismatch`."""
         if isinstance(self._adapter, PydanticAdapter):
             return self._adapter.validate(value)
         if is_struct(type(value)):
@@ -135,7 +137,10 @@ class Codec:
                 )
 
     def _validate_json_form(self, value: Any, mismatch: PayloadMismatch) -> Any:
-        """Return the argument whose JSON form is *value*. If it is no JSON at all, raise the earlier *mismatch*."""
+        """Return the argument for a *value* that was passed in its JSON form, such as a string for a ``UUID``.
+
+        *mismatch* is the error from validating *value* as a Python object. It is raised if *value* is not JSON either.
+        """
         is_json = type(value) in JSON_SCALARS or isinstance(value, dict | list | tuple)
         if not (is_json and isinstance(self._adapter, PydanticAdapter)):
             raise mismatch
@@ -147,7 +152,12 @@ class Codec:
         return self._adapter.validate_json_form(value, text)
 
     def _normalize(self, trip: _RoundTrip, expected: Any) -> Any:
-        """Return the JSON that is stored for *expected* itself, if a worker gets the same from it as from *trip*."""
+        """Return the JSON to store for an argument that was passed in its JSON form, such as a dict for a model.
+
+        *trip* has the JSON of what was passed, and *expected* is the validated object. The JSON of *expected* is
+        preferred, so that both ways to pass an argument store the same payload, unless a worker would load a different
+        value from it.
+        """
         with contextlib.suppress(Exception):  # a validator need not accept its own result
             normal = self._dump(expected, self._find_objects(expected), self._validate(expected))
             if _is_identical(normal.loaded, trip.loaded):
@@ -163,7 +173,10 @@ class Codec:
         return trip
 
     def _dump_objects(self, adapter: PydanticAdapter, value: Any, expected: Any) -> _RoundTrip:
-        """Convert *value* without the unset fields that make no difference to what the worker rebuilds."""
+        """Convert a *value* that contains objects such as models to JSON and back.
+
+        Unset fields of pydantic models are left out of the JSON if the worker rebuilds the same value without them.
+        """
         dump_without = partial(self._dump_without, adapter, value, expected)
         unset = adapter.find_unset(value)
         with contextlib.suppress(PayloadMismatch, PayloadError):
@@ -173,7 +186,10 @@ class Codec:
         return dump_without(_find_omittable(unset, dump_without))
 
     def _dump_without(self, adapter: PydanticAdapter, value: Any, expected: Any, omit: list[ModelField]) -> _RoundTrip:
-        """Convert *value* without the fields *omit*, by their aliases or else by their names, and check the result."""
+        """Convert *value* to JSON and back, leaving out the fields *omit*, and raise if that changes the argument.
+
+        Fields are written by their aliases. If the model cannot read those back, they are written by their names.
+        """
 
         def dump(*, by_alias: bool) -> _RoundTrip:
             trip = self._round_trip(adapter.dump(value, omit, by_alias=by_alias))
@@ -192,7 +208,7 @@ class Codec:
         return _RoundTrip(stored, self.load(stored))
 
     def _check(self, trip: _RoundTrip, value: Any, expected: Any) -> _RoundTrip:
-        """Return *trip*, or raise `PayloadError` if it has changed the *expected* argument."""
+        """Return *trip*, or raise `PayloadError` if the value that a worker would load differs from *expected*."""
         change = find_change(expected, trip.loaded, json_forms)
         # Validation itself may give another value each time, such as the generated id of a model given as a dict.
         if change and not find_change(expected, self._validate(value), json_forms):
@@ -239,12 +255,18 @@ def _find_omittable(
 
 
 def _has_built_models(value: Any, validated: Any) -> bool:
-    """Return whether validation has built a model from its JSON form, which a model's own rules may allow."""
+    """Return whether validation has turned plain data in *value*, such as a dict, into a model in *validated*.
+
+    Validation is strict, but a pydantic model follows its own config, which may accept a dict.
+    """
     if validated is value or is_equal(value, validated):
         return False
     return any(is_model(type(part)) for part in walk(validated))
 
 
 def _is_identical(first: Any, second: Any) -> bool:
-    """Return whether two values are equal without any conversion, which would work in only one direction."""
+    """Return whether two values are equal in both directions.
+
+    `find_change` alone tolerates one-way conversions, such as from a ``UUID`` to its string.
+    """
     return not (find_change(first, second, json_forms) or find_change(second, first, json_forms))

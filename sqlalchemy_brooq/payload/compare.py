@@ -17,11 +17,11 @@ from types import NoneType
 from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
 
 REDACTED_KEY: Final = "[…]"
-"""Stands for the key of a mapping in a path, because keys are data."""
+"""Replaces the key of a mapping in the path of an error message, because keys are data and may be secret."""
 JSON_SCALARS: Final = frozenset({str, int, float, bool, NoneType})
 
 JsonForms = Callable[[Any], Iterable[Any]]
-"""Returns the JSON values that may arrive instead of a value."""
+"""A function that returns the JSON forms of a value, such as the string for a ``UUID``."""
 
 _Parts = list[tuple[str, Any, Any]]
 _SEQUENCES: Final = (list, tuple, deque)
@@ -106,13 +106,16 @@ class ModelField(NamedTuple):
 
 
 def find_unset(value: Any) -> list[ModelField]:
-    """Return the fields that are unset in any model in *value*, and that validation would restore from a default."""
+    """Return the fields of the pydantic models in *value* that are unset and would get the same default again."""
     found = (ModelField(type(model), name) for model, name in _iter_unset(value) if _has_default(model, name))
     return list(dict.fromkeys(found))
 
 
 def mark_as_set(value: Any, omit: Collection[ModelField]) -> Any:
-    """Return *value*, or a copy, from which pydantic's ``exclude_unset`` leaves out only the defaults of *omit*."""
+    """Prepare *value* so that pydantic's ``exclude_unset`` leaves out only the fields *omit*.
+
+    All other unset fields are marked as set, in a deep copy. If there are none, *value* itself is returned.
+    """
 
     def find_needed(root: Any) -> Iterator[tuple[Any, str]]:
         for model, name in _iter_unset(root):
@@ -141,7 +144,7 @@ def _has_default(model: Any, name: str) -> bool:
     if field is None or name in model.model_fields_set:
         return False
     if get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1:
-        return False  # it tells the members of a union apart
+        return False  # it may be the discriminator of a union
     value = vars(model).get(name, _MISSING)
     if field.default_factory is None:
         return is_equal(field.default, value)  # an unset list may have been changed in place
@@ -185,7 +188,10 @@ def find_change(original: Any, copy: Any, json_forms: JsonForms) -> Change | Non
 
 
 def _pair_parts(original: Any, copy: Any, json_forms: JsonForms) -> _Parts | None:
-    """Return the parts of two values that remain to be compared, each with its path, or ``None`` if they differ."""
+    """Compare the top level of two values, and return their children as (path, original, copy) for further comparison.
+
+    Return ``None`` if the values already differ at this level, for example in their length or their keys.
+    """
     if isinstance(original, _SEQUENCES) and isinstance(copy, _SEQUENCES) and len(original) == len(copy):
         return [(f"[{index}]", *items) for index, items in enumerate(zip(original, copy, strict=True))]
     if isinstance(original, Mapping) and isinstance(copy, Mapping):
@@ -214,7 +220,10 @@ def _pair_attributes(original: Any, copy: Any) -> _Parts | None:
 
 
 def _match_keys(original: Collection[Any], copy: Collection[Any], json_forms: JsonForms) -> list[Any] | None:
-    """Return the key of *copy* for each key of *original*, or ``None`` unless they correspond one to one."""
+    """Return the matching key of *copy* for each key of *original*, or ``None`` unless they match one to one.
+
+    A key matches itself or its JSON form, such as the string for a ``UUID``.
+    """
     keys = []
     for key in original:
         forms = [key] if key in copy else [form for form in json_forms(key) if type(form) in JSON_SCALARS]

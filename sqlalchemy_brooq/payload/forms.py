@@ -45,7 +45,11 @@ Dumper = Callable[[Any], Any]
 
 
 def convert_and_encode(payload: Any, serializer: Serializer | None, what: str, dump_model: Dumper) -> str:
-    """Return *payload* as text for ``jsonb``, after `convert` if *serializer* rejects it; or raise `PayloadError`."""
+    """Return *payload* as JSON text that ``jsonb`` accepts, or raise `PayloadError`.
+
+    If *serializer* rejects a model or a value such as a ``UUID``, all such values are first replaced by their JSON
+    form. *dump_model* does that for the models.
+    """
     try:
         return to_jsonb(payload, serializer, what)
     except TypeError as error:
@@ -64,7 +68,7 @@ def is_convertible(value: Any) -> bool:
 
 
 def _is_sqlmodel_table(cls: Any) -> bool:
-    """Such a model skips validation, and serializes as empty once a commit has expired it."""
+    """Return whether *cls* is a SQLModel table. It skips validation, and serializes as empty once it has expired."""
     return is_pydantic(cls) and is_mapped(cls)
 
 
@@ -109,7 +113,7 @@ def _dump(value: Any, dump_model: Dumper, scalar: Dumper = lambda value: value) 
 
 
 def dump_json_form(model: Any) -> Any:
-    """Convert a model that nothing will rebuild, so with the fields that it computes."""
+    """Return the JSON form of a model, including its computed fields, for a reader that will not rebuild the model."""
     if is_struct(type(model)):
         return sys.modules["msgspec"].to_builtins(model, str_keys=True)
     if is_pydantic(type(model)):
@@ -131,7 +135,10 @@ def dump_field(value: Any, dump_model: Dumper) -> Any:
 
 
 def check_lossless(value: Any, dumped: Any, what: str) -> None:
-    """Raise `PayloadError` if pydantic has silently replaced or merged parts of *value* in *dumped*."""
+    """Raise `PayloadError` if *dumped*, pydantic's JSON form of *value*, has silently lost data.
+
+    This finds NaN and infinity, secrets that were written as asterisks, and keys such as ``1`` and ``"1"`` that merge.
+    """
     secrets = False
     for part in walk(value):
         secrets = secrets or _is_secret(part)
@@ -159,7 +166,10 @@ def _masked_secret(what: str) -> PayloadError:
 
 
 def json_forms(value: Any) -> Iterator[Any]:
-    """Yield the JSON for a model or one of the `_CONVERTED` types, which arrives where no annotation restores it."""
+    """Yield the possible JSON forms of a model or of a value such as a ``UUID``; nothing for other values.
+
+    A worker receives such a form instead of the object where no annotation converts it back.
+    """
     if not is_convertible(value):
         return
     # pydantic has forms of its own, such as "Z" for UTC.

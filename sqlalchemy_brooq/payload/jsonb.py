@@ -31,7 +31,10 @@ _to_json: Final = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separato
 
 
 def to_jsonb(payload: Any, serializer: Serializer | None, what: str) -> str:
-    """Serialize and check *payload*. An unsupported type raises ``TypeError``, anything else `PayloadError`."""
+    """Return *payload* as JSON text that ``jsonb`` accepts. *what* names the value in error messages.
+
+    A type that the serializer does not support raises ``TypeError``, and any other problem `PayloadError`.
+    """
     try:
         text = _check_serializer_output(serializer(payload)) if serializer else _to_json(payload)
     except TypeError:

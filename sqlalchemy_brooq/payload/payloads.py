@@ -99,9 +99,10 @@ def _is_flat(payload: Any) -> bool:
 
 
 def dump_payload_model(model: Any) -> Any:
-    """Convert a model, or raise `PayloadError` if a handler that rebuilds it would silently get other values.
+    """Return the JSON form of a model in a payload, or raise `PayloadError` if rebuilding it would change its values.
 
-    The handler may instead read the JSON itself, so defaults are stored, except for an unset ``None``.
+    A handler may read the JSON without the model's class, so default values are stored too. The exception is an unset
+    pydantic field whose default is ``None``.
     """
     cls: Any = type(model)
     if is_struct(cls):
@@ -117,7 +118,7 @@ def dump_payload_model(model: Any) -> Any:
         return forms[-1]
     change = None
     for form in forms:
-        with contextlib.suppress(Exception):  # rebuilding it fails in the handler too, and other readers do not mind
+        with contextlib.suppress(Exception):  # a handler that rebuilds it gets this error, so nothing is silent
             if (change := find_change(model, load(form), json_forms)) is None:
                 return form
     if change is not None:
@@ -127,7 +128,10 @@ def dump_payload_model(model: Any) -> Any:
 
 @lru_cache
 def _find_checking_loader(cls: Any) -> Loader | None:
-    """Return the loader of a model, unless it has none, or a new instance would only copy the stored fields."""
+    """Return a function that rebuilds a *cls* from JSON, to check that the model survives storage.
+
+    Return ``None`` if *cls* cannot be loaded, or needs no check because its constructor only copies the stored fields.
+    """
     if is_pydantic(cls) or has_unstored_fields(cls) or hasattr(cls, "__post_init__"):
         with contextlib.suppress(TypeError):
             return make_loader(cls)

@@ -20,7 +20,8 @@ class ReturnType:
     """Converts the results of a function to JSON, by its return annotation.
 
     Args:
-        evaluate: Returns the annotation, or an exception. It is first called for a result, when more names exist.
+        evaluate: Returns the annotation, or an exception. It is called for the first result, so that names
+            which are defined after the function can be resolved.
     """
 
     def __init__(self, evaluate: Callable[[], Any]) -> None:
@@ -61,7 +62,11 @@ class StepCodec:
             self._codec = _find_step_codec.__wrapped__(annotation)
 
     def dump(self, value: Any) -> str:
-        """Return the JSON form of *value*. If only the form of a task's argument restores it, return that instead."""
+        """Return the JSON text to store for the result of a step.
+
+        This is the ordinary encoding of a result. If loading that would change the value, but the encoding of a task's
+        argument would not, the latter is used.
+        """
         if self._codec is None:
             return self._encode(value)
         with contextlib.suppress(Exception):  # a custom serializer may raise anything
@@ -75,7 +80,10 @@ class StepCodec:
         return self._encode(value)
 
     def load(self, text: str) -> tuple[Any, str | None]:
-        """Return the result for stored JSON *text*. If it does not fit, return the JSON form and what to change."""
+        """Return the step's result for the stored JSON *text*, and ``None``.
+
+        If the JSON does not fit the return annotation, return the decoded JSON and the text of a warning instead.
+        """
         try:
             return (self._codec.load(self._decode(text)) if self._codec else self._decode(text)), None
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
@@ -84,7 +92,10 @@ class StepCodec:
             return self._decode(text), f"{problem}; correct the annotation or the value"
 
     def describe_change(self, value: Any, loaded: Any) -> str | None:
-        """Say what to change if the step returns *loaded*, and that is not the *value* of its function."""
+        """Return the text of a warning if storing has changed a step's result, and otherwise ``None``.
+
+        *value* is what the function returned, such as a ``datetime``, and *loaded* is what came back, such as a string.
+        """
         if not _has_changed(value, loaded):
             return None
         old, new = type(value).__name__, type(loaded).__name__

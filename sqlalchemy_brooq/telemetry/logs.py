@@ -52,10 +52,11 @@ def job_fields(job_id: UUID, topic: str, attempt: int) -> dict[str, object]:
 
 
 def redact_tracebacks(logger: logging.Logger) -> logging.Logger:
-    """Make *logger* preset the ``exc_text`` of its records, which formatters prefer to ``exc_info``, and return it.
+    """Make *logger* write tracebacks without the values that database errors quote, and return it.
 
-    The text comes from `format_traceback`, unless the caller passes it as ``extra={"traceback": ...}``. Control
-    characters in the arguments of a message are escaped, so this works with any formatter.
+    A filter sets each record's ``exc_text``, which formatters prefer to ``exc_info``. The text comes from
+    `format_traceback`, unless the caller passes it as ``extra={"traceback": ...}``. Control characters in the
+    arguments of a message are escaped too.
     """
     logger.addFilter(_set_exc_text)
     logger.addFilter(_escape_arguments)
@@ -63,7 +64,10 @@ def redact_tracebacks(logger: logging.Logger) -> logging.Logger:
 
 
 def _name_queue(record: logging.LogRecord) -> bool:
-    """Add the field ``queue``. A line about jobs also begins with it, so that it appears with any formatter."""
+    """Add the field ``queue`` to *record*, if the process serves several queues.
+
+    A message about a job or topic also gets the prefix ``[queue]``, so that the name appears with any formatter.
+    """
     if queue := current_queue_name.get():
         record.queue = queue
         if isinstance(record.args, tuple) and (hasattr(record, "job_id") or hasattr(record, "topic")):
@@ -139,7 +143,10 @@ def _format_exception(error: BaseException, handler_code: object) -> str:
 
 
 def _skip_worker_frames(trace: TracebackType | None, handler_code: object) -> TracebackType | None:
-    """Return *trace* from the first frame outside of this package; all of it if there is none, or no handler."""
+    """Return *trace* without the worker's leading frames, so that it starts in the handler or other application code.
+
+    It is returned unchanged if *handler_code* is ``None``, or if all frames are the worker's.
+    """
     entry = trace
     while entry is not None and handler_code is not None:
         frame = entry.tb_frame

@@ -53,7 +53,7 @@ class Metrics:
         if "prometheus_client" in sys.modules:
             self._register_all()
 
-    if not TYPE_CHECKING:  # which would otherwise accept any attribute
+    if not TYPE_CHECKING:  # type checkers would otherwise accept any attribute
 
         def __getattr__(self, name: str) -> Any:
             self._register_all()
@@ -78,7 +78,10 @@ class Metrics:
         self._collector.add(self.samples)
 
     def add_queue(self, name: str) -> Metrics:
-        """Return separate metrics for one of several queues. These expose them with the label ``queue``."""
+        """Return separate metrics for the queue *name*, in a process that serves several queues.
+
+        This object exposes them too, with the label ``queue``.
+        """
         from prometheus_client import CollectorRegistry
 
         return self._queues.setdefault(name, Metrics(CollectorRegistry()))
@@ -99,7 +102,7 @@ class Metrics:
         Args:
             subscribe: Registers a callback for committed transactions, and returns a function that removes it.
         """
-        if "prometheus_client" not in sys.modules:  # then this is for the global registry, which is never collected
+        if "prometheus_client" not in sys.modules:  # so the registry is the global one, which is never freed
             subscribe(self._count_unless_duplicate)
             return
         on_commit = partial(_count_commit, self.enqueued)  # it must not keep the registry alive through self
@@ -136,11 +139,11 @@ class Metrics:
         return self._with_queues(self.registry.collect(), Metrics.collect)
 
     def collect_sampled(self) -> Iterable[Metric]:
-        """Collect only the sampled gauges. This counts as a scrape."""
+        """Collect only the gauges that are sampled from the table. Like a scrape, this keeps the sampler running."""
         return self._with_queues(self._collector.collect(), Metrics.collect_sampled)
 
     def collect_local(self) -> list[Metric]:
-        """Collect everything except the sampled gauges. This does not count as a scrape."""
+        """Collect everything except the gauges that are sampled from the table, without waking the sampler."""
         token = _skip_sampled.set(True)
         try:
             return list(self.collect())
@@ -148,7 +151,10 @@ class Metrics:
             _skip_sampled.reset(token)
 
     def _with_queues(self, own: Iterable[Metric], collect: Callable[[Metrics], Iterable[Metric]]) -> list[Metric]:
-        """Return the families in *own*, replacing those for which the added queues have samples."""
+        """Return the metric families in *own*, merged with those of the queues from `add_queue`.
+
+        If such a queue has samples of a family, they get the label ``queue`` and replace the samples in *own*.
+        """
         from prometheus_client.core import Metric
 
         labeled: dict[str, Metric] = {}
@@ -203,14 +209,15 @@ class Sample(NamedTuple):
     """The result of one sampling query. Missing series have the value 0."""
 
     table: Hashable
-    """Equal for queues that use the same table."""
+    """Identifies the sampled table, so that two queues on the same table are not counted twice."""
     values: Mapping[Series, float]
 
 
 class SampleCache:
     """The latest samples of one queue.
 
-    A known topic is reported as 0 until a sample of the terminal states shows that it has no rows left.
+    A topic that was in an earlier sample is still reported, with the value 0. It is forgotten once the finished jobs
+    have been counted again and no sample has it any more.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:

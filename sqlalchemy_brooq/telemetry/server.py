@@ -194,7 +194,8 @@ class HealthServer(ThreadingMixIn, WSGIServer):
     def verify_request(self, request: Any, client_address: Any) -> bool:  # noqa: ARG002
         """Return whether there is room for a new connection.
 
-        At the limit, the oldest unfinished request makes way, so that slow clients cannot keep a probe out.
+        At the limit, wait for room. If most clients are still sending their requests, the oldest is disconnected, so
+        that slow clients cannot keep out a health probe.
         """
         deadline = time.monotonic() + _RequestHandler.timeout
         while True:
@@ -229,7 +230,7 @@ class HealthServer(ThreadingMixIn, WSGIServer):
             connection.shutdown(socket.SHUT_RDWR)
 
     def finish_reading(self, connection: socket.socket) -> bool:
-        """Cancel the deadline of *connection*, and return whether it is still connected."""
+        """Record that the request on *connection* has arrived. Return False if its client was already disconnected."""
         with self._lock:
             return self._deadlines.pop(connection, None) is not None
 

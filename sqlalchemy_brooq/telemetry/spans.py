@@ -26,7 +26,10 @@ log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.tracing"))
 PROPAGATOR: Final = TraceContextTextMapPropagator()
 """Always W3C trace context, regardless of the global propagator: only this library reads what it writes."""
 _MAX_CONTEXT_LENGTH: Final = 1024
-"""Twice the length of ``tracestate`` that W3C asks to keep. OpenTelemetry's parser takes quadratic time."""
+"""The longest trace header that is parsed, because OpenTelemetry's parser takes quadratic time.
+
+It is twice the length of ``tracestate`` that W3C asks implementations to keep.
+"""
 
 
 class JobTracer:

@@ -83,7 +83,7 @@ def shard_router(session: Session) -> Callable[..., Connection] | None:
 
 
 def original_values(state: InstanceState[Any]) -> dict[str, Any]:
-    """Return the mutable record of the changed attributes' earlier values, from which a flush learns what to write."""
+    """Return SQLAlchemy's dict of the old values of an object's changed attributes. A flush writes those."""
     return state.committed_state
 
 

@@ -7,12 +7,12 @@ import re
 from typing import Final
 
 _CREDENTIALS: Final = re.compile(r"(?<!\S)\S*@")
-"""A word up to its last "@". On other text, `_URL_PASSWORD` would take quadratic time."""
+"""Matches a word up to its last "@". `_URL_PASSWORD` only runs on these, as it would be quadratic on other text."""
 _URL_PASSWORD: Final = re.compile(r":(?!//[^\s:@]*@)(//[^\s:@]*:)?\S*@")
-"""Also matches in a malformed URL that lacks "//" or has "@" in the password."""
+"""Matches the password in a URL, even in a malformed URL that lacks "//" or has "@" in the password."""
 _PASSWORD_PARAMETER: Final = re.compile(r"\b((?:ssl)?password|passwd)=('[^']*'|[^\s&]+)", re.IGNORECASE)
 _MIN_SECRET_LENGTH: Final = 6
-"""Masking shorter values would garble unrelated words."""
+"""The shortest value of an environment variable that is masked. Masking shorter ones would garble unrelated words."""
 
 
 def mask_secrets(text: str) -> str:

@@ -17,7 +17,10 @@ from weakref import WeakMethod
 
 STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 SIGNAL_REPEAT_WINDOW: Final = 1.0
-"""Seconds after a stop signal in which another is the same request. ``uv run`` and ``timeout`` forward their own."""
+"""Seconds after a stop signal during which a second signal is not taken as a request to stop faster.
+
+Wrappers such as ``uv run`` and ``timeout`` forward a signal that the process has already received directly.
+"""
 
 _inherited: Final[list[object]] = []
 _after_fork_callbacks: Final[set[WeakMethod[Callable[[], None]]]] = set()

@@ -79,7 +79,7 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
     """A logger that never raises. Exceptions of log handlers and filters are printed to stderr, as `logging` does."""
 
     always_enabled = False
-    """Whether to undo a ``dictConfig`` or ``fileConfig`` that disables the logger, for example in a handler."""
+    """Whether to re-enable the logger if ``dictConfig`` or ``fileConfig`` has disabled it, for example in a task."""
 
     def isEnabledFor(self, level: int) -> bool:  # noqa: N802
         """Return whether a message of *level* would be logged."""
@@ -103,9 +103,9 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
 
 
 def late_logger(name: str) -> SafeLogger:
-    """Return a logger for a message that must not be missed. Call this when it is needed, not on import.
+    """Return the logger *name*, for a message that must not be missed. Call this when logging, not on import.
 
-    By default, ``dictConfig`` and ``fileConfig`` disable the loggers that exist by then.
+    By default, ``dictConfig`` and ``fileConfig`` disable all existing loggers, but not those that are created later.
     """
     return SafeLogger(logging.getLogger(name))
 

@@ -49,7 +49,10 @@ def is_generator(function: Callable[..., Any]) -> bool:
 
 
 def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
-    """Return the evaluated annotation, or the exception, which matters only for the arguments of a task."""
+    """Evaluate an annotation of *function*, which may be a string. If that fails, return the exception.
+
+    It is not raised, because only the arguments of a task need their annotations.
+    """
     function = _unwrap(function)
     if not inspect.isroutine(function):
         function = inspect.unwrap(type(function).__call__)
@@ -61,7 +64,10 @@ def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
 
 
 def result_annotation(function: Callable[..., Any]) -> Any:
-    """Return the type of what *function* returns, after awaiting it, as `evaluate_annotation` does."""
+    """Return the evaluated return annotation of *function*, or the exception from evaluating it.
+
+    ``Awaitable[T]`` becomes ``T``, and a class counts as returning its own instances.
+    """
     while isinstance(function, functools.partial):
         function = function.func
     if isinstance(function, type):
@@ -117,7 +123,7 @@ def is_unpack(annotation: Any) -> bool:
 
 
 def unpack_keywords(annotation: Any) -> dict[str, Keyword] | None:
-    """Return the keys of ``Unpack[SomeTypedDict]``; ``None`` if only type checkers see more than a ``dict`` in it.
+    """Return the keys of ``Unpack[SomeTypedDict]``, or ``None`` if the class is only a plain ``dict`` at run time.
 
     Raises:
         TypeError: Something else is unpacked, or the annotation of a key cannot be evaluated.
@@ -162,7 +168,10 @@ def _substitute(hint: Any, type_arguments: dict[Any, Any]) -> Any:
 
 
 def _strip_qualifiers(hint: Any, *, is_required: bool) -> Keyword:
-    """Let the qualifiers override *is_required*, because ``__required_keys__`` misses those in string annotations."""
+    """Remove ``Required``, ``NotRequired`` and ``ReadOnly`` from the annotation of a ``TypedDict`` key.
+
+    The first two override *is_required*, because ``__required_keys__`` misses them in string annotations.
+    """
     if get_origin(hint) is Annotated:
         inner, *metadata = get_args(hint)
         keyword = _strip_qualifiers(inner, is_required=is_required)
@@ -175,7 +184,7 @@ def _strip_qualifiers(hint: Any, *, is_required: bool) -> Keyword:
 
 
 def _has_origin(hint: Any, *names: str) -> bool:
-    """Return whether *hint* subscripts one of the special forms *names*, of which there may be two versions."""
+    """Return whether *hint* is ``X[...]`` for one of the *names*, from either ``typing`` or ``typing_extensions``."""
     modules = (sys.modules.get("typing"), sys.modules.get("typing_extensions"))
     origin = get_origin(hint)
     return origin is not None and any(origin is getattr(module, name, None) for module in modules for name in names)

@@ -18,7 +18,7 @@ from sqlalchemy_brooq.util import short_repr
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _CRON_FIELDS: Final = 5
 _CACHE_SIZE: Final = 4_096
-"""cronsim would take most of the time to fire a batch, in which few expressions differ."""
+"""The size of this module's caches. Many schedules share an expression, and cronsim would dominate firing them."""
 
 
 class Ticks(NamedTuple):
@@ -40,7 +40,10 @@ class Ticks(NamedTuple):
             yield start
 
     def latest(self, start: datetime, end: datetime) -> list[datetime]:
-        """Return the last tick of `between`, if there is one, without visiting all the others."""
+        """Return the last tick after *start* and up to *end*, in a list that is empty if there is none.
+
+        The search goes back from *end* in growing windows, so that it does not visit every tick of a long period.
+        """
         window = timedelta(minutes=1)
         while not (found := list(self.between(max(start, end - window), end))) and end - window > start:
             window *= 4
@@ -75,7 +78,8 @@ def _zone(name: str) -> tzinfo:
 @lru_cache(_CACHE_SIZE)
 def _next_cron_tick(expression: str, timezone: str, start: datetime) -> datetime:
     fields = expression.split()
-    # cronsim runs a fixed time once on daylight-saving days only if there is no field for seconds.
+    # When daylight saving time changes, cronsim fires a fixed time exactly once, but only for an expression without
+    # seconds. So a fixed second is removed here, and added to each match.
     second = timedelta(seconds=int(fields.pop(0)) if len(fields) > _CRON_FIELDS and fields[0].isdigit() else 0)
     matches = CronSim(" ".join(fields), (start - second).astimezone(_zone(timezone)))
     # From within a repeated hour, cronsim can return a time in its first occurrence.

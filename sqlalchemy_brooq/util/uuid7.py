@@ -12,11 +12,14 @@ from uuid import UUID
 from sqlalchemy_brooq.util.forks import register_after_fork
 
 MIN_ID: Final = UUID(int=0)
-"""Sorts before all other ids, so a scan in their order starts here."""
+"""The smallest UUID, from which a scan in the order of ids starts."""
 
 _VERSION_AND_VARIANT: Final = 0x7000_8000_0000_0000_0000
 _RANDOM_MASK: Final = 0x0FFF_0FFF_FFFF_FFFF_FFFF
-"""The bits that start out random. The two after the variant are left for the steps to carry into."""
+"""The bits that are random in the first id of a millisecond.
+
+The two bits after the variant start at zero, so that the increments for further ids have room to carry.
+"""
 _NEARLY_FULL: Final = 1 << 61
 
 
@@ -35,7 +38,8 @@ class UUID7Generator:
         """Return a new id."""
         now = self._clock_ns() // 1_000_000
         random = int.from_bytes(os.urandom(10))  # not buffered, because a forked process would repeat the ids
-        # A signal handler may create a job. The lock lets it in, and without calls in the block, none runs halfway.
+        # A signal handler may create a job, so the lock is reentrant. The block makes no calls, so Python runs no
+        # signal handler in the middle of it.
         with self._lock:
             last_at = self._last >> 80
             if now > last_at or self._last & _NEARLY_FULL:

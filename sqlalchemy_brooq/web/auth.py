@@ -41,7 +41,7 @@ MAX_LOGIN_FAILURES: Final = 10
 LOGIN_WINDOW_SECONDS: Final = 60.0
 MAX_THROTTLED_CLIENTS: Final = 10_000
 MAX_LOGGED_REJECTIONS: Final = 5
-"""Per `LOGIN_WINDOW_SECONDS`, for all clients together."""
+"""How many rejected tokens are logged per `LOGIN_WINDOW_SECONDS`, for all clients together."""
 CSRF_COOKIE: Final = "brooq_csrf"
 CSRF_HEADER: Final = "X-CSRF-Token"
 MIN_CSRF_LENGTH: Final = 22
@@ -155,7 +155,7 @@ class Auth:
         return any(token.cookie_name in _cookies() for token in self._tokens)
 
     def _has_name(self) -> bool:
-        """Return whether the current user is known by name. A token does not say who uses it."""
+        """Return whether the current user has a personal name, as opposed to having signed in with a shared token."""
         return all(g.grant.user != token.grant.user for token in self._tokens)
 
     def _check_request(self) -> Response | None:
@@ -185,7 +185,7 @@ class Auth:
     def _authenticate(self) -> Grant | None:
         bearer = _bearer_token()
         grant = self._bearer_grant(bearer) or self._session_grant() or self._application_grant()
-        # A grant by header means that the token was either ours or one of the application's.
+        # Log a bearer token that neither we nor the application's authorize function have accepted.
         if bearer and self._tokens and not (grant and grant.by_header):
             self._rejections.record("bearer token")
         if grant is None and self._anonymous is not None and _is_local_request():
@@ -326,7 +326,7 @@ def _audit_session(grant: Grant, event: str) -> None:
 
 
 def _to_role(value: object, name: str) -> Role | None:
-    """Return *value* if it is a `Role`. Anything else grants nothing, with a warning if it was meant to."""
+    """Return *value* if it is a `Role`, and otherwise ``None``. A true value such as ``"write"`` logs a warning."""
     if isinstance(value, Role):
         return value
     if value:

@@ -37,7 +37,7 @@ from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
 audit_log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web.audit"))
-"""Its records are warnings, because an application that has not configured logging drops everything below."""
+"""The log of who has changed what. It uses WARNING, because Python drops lower levels if logging is not configured."""
 
 _T = TypeVar("_T")
 _TopicT = TypeVar("_TopicT", stats.TopicOverview, limits.TopicLimits)
@@ -49,15 +49,15 @@ MAX_DISPLAYED_BYTES: Final = 100_000
 CLIENT_TIMEOUT_MARGIN: Final = timedelta(seconds=10)
 """How far a transaction may exceed the statement timeout before its connection is aborted."""
 SEARCH_TIMEOUT_FACTOR: Final = 10
-"""How much longer than the statement timeout an expensive search, or the grouping of failures, may take."""
+"""The multiple of the statement timeout that an expensive search, or the grouping of failures, may take."""
 CACHE_TTL: Final = timedelta(seconds=1)
 MAX_CACHE_TTL: Final = timedelta(minutes=1)
 MAX_TIMEOUT_TTL: Final = timedelta(seconds=10)
-"""How long a query is not repeated after it has timed out."""
+"""The longest time for which a query's timeout is cached, so that the query is not repeated."""
 JOBS_PER_CACHED_SECOND: Final = 2_500
-"""Statistics are cached for a second for each this many jobs that they read."""
+"""Statistics are cached for one second per this many jobs that they read: 10 s for 25,000 jobs."""
 MAX_VOLUME: Final = JOBS_PER_CACHED_SECOND * int(MAX_CACHE_TTL.total_seconds())
-"""How many jobs are counted to choose a TTL."""
+"""The number of jobs at which the cache reaches `MAX_CACHE_TTL`, so that counting more would change nothing."""
 DAY_BUCKETS: Final = (timedelta(days=1), 48)
 MAX_CACHE_ENTRIES: Final = 200
 _AUDIT_EVENTS: Final[Mapping[Action, str]] = {"cancel": "canceled", "replay": "replayed", "retry": "expedited"}
@@ -76,7 +76,10 @@ class TooManyJobsError(BrooqError):
 
 
 class MaxAge(NamedTuple):
-    """How old the statistics of the last `hour` and of the last `day` can be. Both include the waiting jobs."""
+    """How long the statistics of the last `hour` and of the last `day` are cached.
+
+    Each depends on the number of jobs in its period, plus the waiting jobs.
+    """
 
     hour: timedelta
     day: timedelta
@@ -123,7 +126,7 @@ class Backend:
         return self._cached(self.get_max_age().hour, backlog.get_traffic)
 
     def get_topic_status(self, topic: str) -> TopicStatus:
-        """Return the limits of a topic, and what holds it back."""
+        """Return the limits of a topic, and the reasons why its jobs are waiting."""
         return self._query(topic_status, topic, self._redactor)
 
     def get_durations(self, period: timedelta, buckets: int, topic: str) -> durations.Durations:
@@ -136,7 +139,7 @@ class Backend:
         return self._cached(self.get_max_age().day, stats.throughput, period, buckets, topic, dead)
 
     def list_holders(self) -> list[stats.LeaseHolder]:
-        """Return the workers that hold leases."""
+        """Return the workers that have leases on jobs."""
         return self._query(stats.lease_holders)
 
     def list_unserved(self) -> list[str]:
@@ -202,7 +205,7 @@ class Backend:
         return self._query(get_details, job_id, self._redactor, pretty=for_page, max_bytes=max_bytes)
 
     def get_workflow(self, job_id: UUID) -> workflows.Workflow:
-        """Return the jobs that are connected with a job."""
+        """Return the jobs that are connected with a job by dependencies, failure hooks or replays."""
         return self._query_tuned(workflows.get_workflow, job_id)
 
     def count_jobs(self, query: JobQuery) -> jobs.MatchCounts:
@@ -210,7 +213,7 @@ class Backend:
         return self._search(jobs.count_jobs, query, limit=MAX_BULK_JOBS)
 
     def count_hooks(self, ids: Sequence[UUID]) -> int:
-        """Count the hooks that canceling these jobs would start."""
+        """Count the ``on_failure`` jobs that canceling these jobs would enqueue."""
         return self._query(jobs.count_hooks, ids)
 
     def apply(
@@ -329,7 +332,10 @@ class Backend:
         return list(map(self._redact_topic, self._cache.get(("topics", topics), CACHE_TTL, overview)))
 
     def _find_dead(self) -> stats.DeadJobs:
-        """Return the dead jobs of the last day. As part of a cache key, they make the entry expire with them."""
+        """Return the dead jobs of the last day (cached).
+
+        Other statistics take the result as an argument. It is then part of their cache key, so they expire with it.
+        """
         return self._cached(self.get_max_age().day, stats.find_dead)
 
     def _cached(self, ttl: timedelta, function: Callable[..., _T], *args: Hashable, **kwargs: Hashable) -> _T:
@@ -341,7 +347,10 @@ class Backend:
         return self._cache.get((function, *args, *kwargs.items()), ttl, compute)
 
     def _change(self, event: str, subject: str, user: str, action: Callable[..., _T], *args: object) -> _T:
-        """Call and audit an *action* on a topic or schedule. Its result is false if it changed nothing."""
+        """Call *action*, which changes a topic or schedule, and record it in the audit log.
+
+        The result of *action* is returned. It must be false if nothing was changed.
+        """
         counts = bulk.BulkResult()
         with _translate_errors(), self._audit(event, subject, user, counts):
             result = action(self._transaction, *args)
@@ -364,7 +373,11 @@ class Backend:
     def _audit(
         self, event: str, selection: _Selection | str, user: str, counts: bulk.BulkResult
     ) -> Iterator[Callable[[], None]]:
-        """Yield a callback that logs each committed batch, so that the log stays accurate if the process is killed."""
+        """Record an action in the audit log, and clear the cache afterwards.
+
+        A bulk action calls the yielded function after each committed chunk, so that the log stays accurate if the
+        process is killed.
+        """
         description = _escape_for_log(selection) if isinstance(selection, str) else _describe_selection(selection)
         logged = 0
 
@@ -407,7 +420,7 @@ class Backend:
                 raise InvalidQuery(f"payload.{path:.80}: Objects and arrays cannot be searched when masks are set")
 
     def _search(self, function: Callable[..., _T], query: JobQuery, **kwargs: object) -> _T:
-        """Call *function* with a *query* that cannot match on masked values."""
+        """Run the job search *function*, after making sure that *query* cannot match on masked values."""
         self._reject_masked_search(query)
         query = replace(query, redactor=self._redactor)
         timeout = self._timeout * (SEARCH_TIMEOUT_FACTOR if query.is_expensive else 1)

@@ -52,7 +52,7 @@ class Chart:
 
 
 class BacklogChart:
-    """A line for the enqueued jobs over bars for the finished ones. Where it is above them, the backlog has grown."""
+    """Enqueued jobs as a line, over finished jobs as bars. The backlog has grown where the line is above the bars."""
 
     def __init__(self, backlog: Backlog) -> None:
         labels = [_format_interval(start, start + MINUTE) for start in backlog.minutes]

@@ -175,7 +175,10 @@ def first_line(value: str, max_length: int = 160) -> str:
 
 @_filter
 def shorten(name: str, max_length: int) -> str:
-    """Return the end of a dotted *name*, which tells it from similar ones, for SVG text that cannot contain markup."""
+    """Shorten *name* for a label in an SVG, keeping its end, where dotted names differ.
+
+    Such a label cannot contain markup, so invisible characters become U+FFFD instead of going through `sanitize`.
+    """
     visible = "".join("\N{REPLACEMENT CHARACTER}" if _is_invisible(character) else character for character in name)
     return visible if len(visible) <= max_length else "…" + visible[1 - max_length :]
 

@@ -77,12 +77,12 @@ class SearchForm(BaseModel):
 
     @property
     def age(self) -> str:
-        """`within`, if it is a duration."""
+        """The duration in `within`, such as ``1h``; empty if it is unset or `ANY_TIME`."""
         return "" if self.within == ANY_TIME else self.within
 
     @property
     def has_filters(self) -> bool:
-        """Whether the search is for anything less than all jobs."""
+        """Whether any field other than the sort order is filled in."""
         return bool(self.params.keys() - {"order"})
 
     def params_with(self, **changes: object) -> dict[str, Any]:
@@ -90,7 +90,10 @@ class SearchForm(BaseModel):
         return {name: value for name, value in (self.params | changes).items() if value is not None}
 
     def chips(self) -> list[Chip]:
-        """Return the active filters. The search text and a single state are left to the search field and the tabs."""
+        """Return the active filters as removable chips.
+
+        The search text and a single state get none, because the search field and the tabs already show them.
+        """
         clock = _CLOCK_LABELS.get(self.clock, "Last changed")
         period = "any time" if self.within == ANY_TIME else self.within and f"last {self.within}"
         filters = {
@@ -114,18 +117,18 @@ class SearchForm(BaseModel):
 
     @property
     def cancelable_states(self) -> frozenset[JobState]:
-        """The states that canceling all matches applies to."""
+        """The states of the matching jobs that a bulk cancel would change."""
         states = CLAIMABLE if self.waiting else CANCELABLE
         return frozenset() if self.clock == "ended" else states.intersection(self.states or states)
 
     @property
     def replayable_states(self) -> frozenset[JobState]:
-        """The states that replaying all matches applies to: only ``dead`` unless states are selected."""
+        """The states of the matching jobs that a bulk replay would take: only ``dead`` unless states are selected."""
         return frozenset() if self.waiting else TERMINAL.intersection(self.states or [JobState.DEAD])
 
     @property
     def retryable_states(self) -> frozenset[JobState]:
-        """The states that running all matches now applies to: only ``failed`` unless states are selected."""
+        """The states of the matching jobs that a bulk retry would take: only ``failed`` unless states are selected."""
         if self.clock == "ended" or self.waiting in ("ready", "blocked", "message"):
             return frozenset()
         return CLAIMABLE.intersection(self.states or [JobState.FAILED])

@@ -26,7 +26,7 @@ ROW_GAP: Final = 18
 MARGIN: Final = 12
 REPLAY_INDENT: Final = 20
 MAX_SIBLINGS: Final = 4
-"""If a column has more jobs of a topic, they become one node."""
+"""If a column has more jobs of one topic than this, they are drawn as a single node."""
 MAX_DISTANCE: Final = 15
 """How many columns are drawn on each side of the current job."""
 _EdgeKind: TypeAlias = Literal["required", "optional", "hook", "replay"]
@@ -35,7 +35,7 @@ _URGENCY: Final = ("dead", "failed", "processing", "pending", "canceled", "block
 
 @dataclass(eq=False)
 class _Box:
-    """A place in a column. One that is not a `Node` is the lane of an edge."""
+    """A rectangle in a column of the graph: a `Node`, or else a lane through which an edge crosses the column."""
 
     column: int
     sources: list[_Box] = field(default_factory=list)
@@ -103,7 +103,7 @@ class Graph:
 
 
 def _find_originals(jobs: Mapping[UUID, Member]) -> dict[UUID, UUID]:
-    """Return the first job in the line of replays of each job."""
+    """Map each job's id to the first job in its chain of replays. A job that is not a replay maps to itself."""
     originals: dict[UUID, UUID] = {}
     for job_id in sorted(jobs):  # a replay is newer than its original
         replays = jobs[job_id].replays
@@ -160,7 +160,10 @@ def _create_node(workflow: Workflow, jobs: list[Member], column: int, current: U
 
 
 def _route_edges(workflow: Workflow, node_of: Mapping[UUID, Node]) -> dict[tuple[_Box, ...], _EdgeKind]:
-    """Return the kind of each edge, by the boxes through which it passes. Edges from one node share their lanes."""
+    """Return the kind of each edge, keyed by its route: the parent's node, a lane per skipped column, the child's node.
+
+    Edges from the same parent share their lanes.
+    """
     kinds: dict[tuple[Node, Node], _EdgeKind] = {}
     for job_id, node in node_of.items():
         job = workflow.jobs[job_id]

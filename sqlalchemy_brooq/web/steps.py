@@ -1,7 +1,7 @@
-"""The steps, sleeps and waits of a job as a timeline, which ends where the job stands.
+"""The steps, sleeps and waits of a job as a timeline, whose last row shows the job's current state.
 
-Only the end of a step is stored. It began when the one before it ended or when its attempt started, so its duration is
-unknown if it was the first step of an earlier attempt.
+Only the end of a step is stored. Its start is taken from the end of the previous step or from the start of its attempt.
+A job only stores when its latest attempt started, so the first step of an earlier attempt has no known duration.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Entry:
 
     @property
     def duration(self) -> timedelta | None:
-        """How long it took, or has taken so far."""
+        """How long the step, sleep or wait took, or has taken so far; ``None`` if its start is unknown."""
         return None if self.start is None else self.end - self.start
 
 
@@ -80,7 +80,7 @@ def _wait_entry(job: JobDetails, message: Message) -> Entry:
 
 
 def _next_entry(job: JobDetails) -> Entry:
-    """Return where the job stands. The name of a step is only stored once it has ended."""
+    """Return the row "Next step" with the job's current state. A step's name is unknown until the step has ended."""
     descriptions = {
         JobState.PROCESSING: "running",
         JobState.PENDING: "waiting to continue",
@@ -122,7 +122,10 @@ def _interruptions(job: JobDetails) -> Iterator[datetime]:
 
 
 def _history_start(job: JobDetails) -> datetime:
-    """Return since when the job's failed attempts are known. Those of the job that a replay continues are not."""
+    """Return the time from which ``job.errors`` lists every failed attempt.
+
+    The list keeps only the latest `MAX_ERRORS`, and a replay does not have the errors of its original.
+    """
     return min(_interruptions(job), default=job.created_at) if len(job.errors) >= MAX_ERRORS else job.created_at
 
 

@@ -16,7 +16,10 @@ from sqlalchemy_brooq.web.formatting import format_duration
 
 SERIOUS_FAILURES: Final = 10
 SERIOUS_FAILURE_SHARE: Final = 0.1
-"""A topic is in danger if at least that many jobs, and this share of those of the last hour, are failed or dead."""
+"""A topic's failures are shown as "danger" from this share on, if there are at least `SERIOUS_FAILURES` of them.
+
+Failures are the failed jobs and the last hour's dead jobs without a replay. The rest are the last hour's done jobs.
+"""
 _URGENCY: Final = ("no worker", "paused", "held", "late", "failing")
 _COUNT_FILTERS: Final[dict[str, dict[str, Any]]] = {
     "ready": {"waiting": "ready"},
@@ -35,7 +38,7 @@ _SORTED_COLUMNS: Final = frozenset({"topic", "latency", "failure_rate", *_COUNT_
 
 
 class Trouble(NamedTuple):
-    """A reason to look at a topic."""
+    """A problem that the table shows beside a topic, such as "no worker" or "failing"."""
 
     label: str
     level: Literal["warning", "danger"]

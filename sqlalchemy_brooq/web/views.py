@@ -60,7 +60,7 @@ _TOPIC_MESSAGES: Final = {
 _CHART_BUCKETS: Final = {"hour": (timedelta(hours=1), 60), "day": DAY_BUCKETS}
 _LIST_INTERVAL: Final = timedelta(seconds=5)
 _WORKFLOW_JOBS_PER_SECOND: Final = 100
-"""A job's page is refreshed less often if its workflow is large: after a second for each this many jobs."""
+"""The page of a job in a large workflow waits one second per this many jobs between refreshes: 10 s for 1,000."""
 
 _GetContext = Callable[..., dict[str, Any]]
 
@@ -133,7 +133,7 @@ def change_topic(action: str) -> ResponseReturnValue:
 
 @views.get("/topic")
 def topic() -> str:
-    """Show a topic: its counts, limits, failures and durations, and what holds it back."""
+    """Show a topic: its counts, limits, failures and durations, and why its jobs are waiting."""
     return _render_topic()
 
 
@@ -428,7 +428,10 @@ def _schedules_context() -> dict[str, Any]:
 
 
 def _with_failures(topic: str | None, get_context: _GetContext) -> dict[str, Any]:
-    """Add the failures to a page's context. They take the longest, so they run beside the rest, as in a refresh."""
+    """Return the template context from *get_context*, plus the groups of recent failures.
+
+    Grouping the failures is the slowest query of a page, so it runs in a second thread.
+    """
     backend = current_backend()
     if not isinstance(backend.engine.pool, QueuePool):  # the pools of tests give all threads the same connection
         return get_context() | {"failures": _catch_timeout(backend.list_failures, topic)}
@@ -469,14 +472,17 @@ def _list_context() -> dict[str, Any]:
 
 
 def _may_refresh(query: JobQuery) -> bool:
-    """Return whether a list may be refreshed. With a filter, it may have to read all waiting or recent jobs."""
+    """Return whether the job list for *query* is cheap enough to refresh automatically.
+
+    A filtered list may have to read all waiting or recent jobs, so it is only refreshed while those are few.
+    """
     if query.is_expensive:
         return False
     return query == JobQuery() or current_backend().get_max_age().day <= _LIST_INTERVAL
 
 
 def _sample_error(page: object) -> str | None:
-    """Return an example of the errors on *page*. It names the filter for a group of failures, whose ID is a hash."""
+    """Return the error of the first job on *page*, as a label for the ``error_group`` filter, which is a hash."""
     return page.jobs[0].last_error if isinstance(page, JobPage) and page.jobs else None
 
 

@@ -96,7 +96,10 @@ class Beat:
         return brooq.Schedule(_schedule_name(name), topic, payload, priority=priority, **self._timing(entry))
 
     def _timing(self, entry: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the keywords of `Schedule` for an entry. A subclass or a ``nowfun`` could be due at any time."""
+        """Return the keywords of `Schedule` that say when a beat entry fires, or raise `ConfigError`.
+
+        Subclasses of Celery's schedules and a ``crontab`` with ``nowfun`` are rejected: they could be due at any time.
+        """
         timing = entry["schedule"]
         if isinstance(timing, int | float):
             return {"every": timedelta(seconds=timing)}
@@ -138,7 +141,11 @@ def _restricts_both_days(timing: object) -> bool:
 
 
 def _to_cron(timing: Any) -> str:
-    """Return a cron expression. With both day fields, cron needs either to match, so the tick checks the weekday."""
+    """Return the cron expression for a Celery ``crontab``.
+
+    If it restricts both the day of the month and the weekday, Celery needs both to match, but cron only one. So the
+    expression then allows every weekday, and `Beat.handle_tick` checks it.
+    """
     weekdays = "*" if _restricts_both_days(timing) else _to_field(timing.day_of_week, _WEEKDAYS)
     time = _to_field(timing.minute, _MINUTES), _to_field(timing.hour, _HOURS)
     date = _to_field(timing.day_of_month, _DAYS), _to_field(timing.month_of_year, _MONTHS)

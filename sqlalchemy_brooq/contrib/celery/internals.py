@@ -42,7 +42,7 @@ class AMQP(amqp.AMQP):
 
 @dataclass(frozen=True, slots=True)
 class Outgoing:
-    """A message that Celery has built and routed. Both ways to send it also send the publish signals."""
+    """A message that Celery has built and routed. `to_broker` and `to_function` both send Celery's publish signals."""
 
     _send: Callable[..., Any]
     _producer: Any
@@ -103,8 +103,8 @@ def run_task(task: Any, request: Request) -> Trace:
 def forbid_waiting_for_results() -> None:
     """Make ``AsyncResult.get`` raise in the current context, as it does in Celery's worker.
 
-    Celery has one flag for the process, which ``allow_join_result`` clears and restores. With threads, a chord would
-    see the value of another task, so that module gets a context variable instead.
+    Celery has one flag for the process, which ``allow_join_result`` clears and restores. With threads, one task would
+    see the value of another, so ``celery.result`` is patched to use a context variable instead.
     """
     _state._set_task_join_will_block(True)  # noqa: SLF001 - keeps the Redis backend from subscribing to each call
     vars(result).update(task_join_will_block=_forbids_waiting.get, _set_task_join_will_block=_forbids_waiting.set)
@@ -166,7 +166,7 @@ def report_revoked(task: Any, request: Request, *, expired: bool) -> None:
 
 
 def store_error(task: Any, request: Request, error: Exception) -> None:
-    """Store *error* as the result of *task*, unless it has succeeded. Unlike `report_failure`, call nothing."""
+    """Store *error* as the result of *task*, unless it has succeeded. No errback, hook or signal is called."""
     if _stores_errors(task, request) and stored_state(task.backend, request["id"]) not in (None, states.SUCCESS):
         task.backend.store_result(request["id"], error, states.FAILURE, request=Context(request))
 

@@ -1,7 +1,8 @@
 """A Celery message as the payload of a job.
 
-Its parts are stored as JSON text, because ``jsonb`` reorders keys, rewrites some numbers and rejects NUL. No mask
-can match in that text, so it is always hidden. Operators see a copy of the arguments, in the form of a native task's.
+Its parts are stored as JSON text, because ``jsonb`` reorders keys, rewrites some numbers and rejects NUL. The
+dashboard cannot mask single fields in that text, so it hides all of it. For operators, the payload also has a copy of
+the arguments by name, like that of a native task.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ class Message:
         return cls(payload[_TASK], payload[TASK_ID], payload[_QUEUE], parts["arguments"], parts["options"], shown)
 
     def with_shown_arguments(self, task: Any) -> Self:
-        """Return a copy that shows the arguments whose names are known. *task* is ``None`` if it is unknown here."""
+        """Return a copy whose `shown` has the arguments by name, as far as their names are known.
+
+        *task* is ``None`` if this process does not know the task. Then only keyword arguments are shown.
+        """
         if self.task.startswith("celery."):  # Celery's own tasks pass on the arguments of others, without names
             return self
         args, kwargs = json.loads(self.arguments, parse_constant=str, object_hook=_hide_signature)
@@ -98,7 +102,10 @@ class Message:
 
 
 def _name_positional(task: Any, args: list[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Return *args* by name, or nothing if the names are uncertain: under a wrong name, a value would miss its mask."""
+    """Return the positional *args* by parameter name, or an empty dict if the names are uncertain.
+
+    The dashboard masks values by name, so a secret under the wrong name would be shown.
+    """
     if task is None:
         return {}
     signature = inspect.signature(task.run)

@@ -45,7 +45,10 @@ _IGNORED_SETTINGS: Final = {
     "worker_send_task_events": "use the dashboard",
     "task_retry_on_worker_lost": "use acks_late",
 }
-"""The settings that are off by default, and that an application turns on because it relies on them."""
+"""Settings of Celery's worker that have no effect here, each with advice for the warning.
+
+All are off by default, so an application that sets one relies on it.
+"""
 
 _cleanup: Final = ContextVar[ExitStack | None]("brooq_celery_cleanup", default=None)
 """Closes what `prepare_thread` has opened, when the worker stops. ``None`` under test helpers without lifespans."""
@@ -62,7 +65,10 @@ class _Worker:
 
 @contextmanager
 def running(app: Any) -> Iterator[None]:
-    """Send the signals of a worker process around the block, in the thread that runs the tasks. For a lifespan."""
+    """Send Celery's signals for the start and the end of a worker around the block, which is the body of a lifespan.
+
+    They are sent in the thread that will run the tasks.
+    """
     app.set_default()  # for the threads that tasks start
     with ExitStack() as cleanup, extension.handler_thread() as call:
         _cleanup.set(cleanup)
@@ -74,7 +80,11 @@ def running(app: Any) -> Iterator[None]:
 
 
 def prepare_thread(app: Any) -> None:
-    """Give the current thread what the main thread of a child process has in Celery's worker."""
+    """Set up the current thread like the main thread of a child process of Celery's worker.
+
+    *app* becomes the current application. Once per thread, the result backend starts to pool its connections, and
+    before Python 3.14 an event loop is created.
+    """
     app.set_current()
     cleanup = _cleanup.get()
     if cleanup is None or threading.current_thread() is threading.main_thread() or hasattr(_thread, "is_prepared"):
@@ -88,11 +98,11 @@ def prepare_thread(app: Any) -> None:
 
 
 def call_in_new_thread(app: Any, function: Callable[[], object]) -> None:
-    """Call *function* where it sees nothing that tasks have left in their threads, and wait for it.
+    """Call *function* in a new thread, which has none of the thread-local state that tasks leave behind, and wait.
 
-    This is for what beat or the parent process does in Celery. For example, a retry skips ``after_return``. The
-    request that a task class has put into a thread-local then stays, and its ``apply_async`` would wait for that
-    request to commit.
+    This is for the work of Celery's beat and parent process. For example, a task class may keep a request in a
+    thread-local until ``after_return``, which a retry skips. In that thread, its ``apply_async`` would wait for the
+    stale request to commit.
     """
     backend = app.backend
 

@@ -82,7 +82,10 @@ class Routing:
         return self._priorities[priority]
 
     def is_default_of_broker(self, priority: int | None) -> bool:
-        """Return whether *priority* may be the 0 that Redis gives to messages without one, and that a retry keeps."""
+        """Return whether *priority* is an unmapped 0 that should be treated as no priority.
+
+        A Redis broker gives 0 to messages without a priority, and the retry of such a message keeps that value.
+        """
         return priority == 0 and priority not in self._priorities and self.has_broker
 
     def becomes_job(self, name: str, options: Mapping[str, Any]) -> bool:
@@ -132,7 +135,7 @@ def task_topic(name: str) -> str:
 
 
 def queue_topic(queue: str) -> str:
-    """Return the topic that the tasks share in *queue*."""
+    """Return the catch-all topic of *queue*, for beat ticks, failure reports and calls outside a task's usual queue."""
     return task_topic(f"celery.queue.{queue}")
 
 

@@ -37,7 +37,7 @@ from sqlalchemy_brooq.extension import OPAQUE_KEY, ExitIfForked, RunningJob, Thr
 _MAX_CRASHES: Final = 3
 """How often the process of a task with ``acks_late`` may die, unless ``max_requeues`` is set."""
 _STORE_TIMEOUT: Final = 2.0
-"""Seconds that the end of a task at its time limit waits for the result backend."""
+"""Seconds to wait for the result backend to store the error of a killed task, before its job is made dead."""
 
 _NEXT_JOB: Final = "celery_next_job"
 """The key in ``meta`` with the payload of a retry that needs a new job."""
@@ -48,7 +48,7 @@ _REQUEUES: Final = "celery_requeues"
 
 
 def handle_message(app: Any, sender: Sender, job: RunningJob) -> None:
-    """Run the task of *job*. If this is the ``on_failure`` job of such a job, report how that has ended."""
+    """Run the Celery task of *job*. For an ``on_failure`` job, tell Celery how the failed job has ended instead."""
     claim = job.claim
     message = Message.from_payload(claim.payload)
     task = app.tasks.get(message.task)
@@ -80,10 +80,10 @@ class Execution:
         self._message = replace(message, options=job.meta.get(OPAQUE_KEY, message.options))
         self._request = self._message.to_request(redelivered=job.claim.requeues > 0)
         self._request["timelimit"] = internals.time_limits(task, self._request)
-        if job.expires_at is None:  # a replay does not expire, and a retry would pass this on
+        if job.expires_at is None:  # a replay does not expire, so its retry must not inherit the old expiry
             self._request["expires"] = None
         self._has_retried = False
-        self._retry: Call | None = None  # unless it has gone to the broker
+        self._retry: Call | None = None  # stays None if the retry has gone to the broker
 
     def run(self) -> None:
         """Call the task, unless it must not run. Return if the job is done, and raise its outcome otherwise."""
@@ -125,7 +125,10 @@ class Execution:
         return is_same_call and headers["retries"] > self._request["retries"] and not self._has_retried
 
     def retry(self, call: Call | None) -> None:
-        """Note the retry. It is stored after the task, where no time limit can interrupt the worker's connection."""
+        """Remember the retry that the task has asked for.
+
+        It is stored after the task has ended, when no time limit can interrupt a statement on the worker's connection.
+        """
         if self._job.has_ended:
             self._claim.check()  # the job has ended, and Celery must not store the state RETRY
         if call and not self._message.shown:  # Celery does not pass argsrepr on to a retry
@@ -133,7 +136,10 @@ class Execution:
         self._has_retried, self._retry = True, call
 
     def _store_retry(self, call: Call, reason: BaseException | None) -> None:
-        """Make this job the retry if it can be. Otherwise, enqueue a new job when this one is done."""
+        """Store the retry *call*: as the next attempt of this job if the arguments, queue and priority are the same.
+
+        Otherwise, the retry is a new job, which is enqueued when this job is marked as done.
+        """
         if not self._is_same_job(call):
             # Earlier retries must not use up the attempts at writing the new job.
             self._update_unless_revoked({STARTED: False, _NEXT_JOB: call.message.to_payload()}, renew_attempts=True)
@@ -153,7 +159,10 @@ class Execution:
             _cancel()
 
     def _count_crashes(self) -> int:
-        """Return how often a worker has died while it ran the task. The job's ``requeues`` also count prefetching."""
+        """Return how often a worker has died while it ran the task.
+
+        The job's ``requeues`` is not enough, because it also counts leases that expired before the task had started.
+        """
         meta = self._job.meta
         has_just_crashed = meta.get(STARTED) and self._claim.requeues > meta.get(_REQUEUES, 0)
         return int(meta.get(_CRASHES, 0)) + bool(has_just_crashed)
@@ -171,7 +180,7 @@ class Execution:
     def _mark_start(self, crashes: int) -> None:
         self._claim.check()
         counters = {_CRASHES: crashes, _REQUEUES: self._claim.requeues} if self._claim.requeues else {}
-        # The original of a replay may have removed its on_failure.
+        # Set on_failure again: a replay copies it from its original, where `_end_reported` may have removed it.
         self._job.update({STARTED: True, **counters}, on_failure=queue_topic(self._message.queue))
 
     def _trace(self) -> internals.Trace:
@@ -188,14 +197,14 @@ class Execution:
             self._kill(WorkerLostError(f"the task has exited with {exit_.code!r}"))
         except HardLimitReached:
             pass
-        # Not in the except block: as a context, the exception would keep the task's variables and their locks.
+        # Not in the except block: as __context__, the old exception would keep the task's variables and locks alive.
         raise self._claim.cause or brooq.LeaseLost("the task was killed")
 
     def _kill(self, error: Exception, interrupt: Callable[[], None] = lambda: None) -> None:
-        """End the job where Celery would lose the task's process. Any thread may call this.
+        """Make the job dead after a hard time limit or ``sys.exit()``, which in Celery end the task's process.
 
-        The task's hooks have not cleaned up, so its thread may have half of a transaction. Only the result is stored
-        now. The hooks and errbacks are left to the ``on_failure`` job, because they could wait for the task's locks.
+        Any thread may call this. The task's thread is discarded, as it may be in the middle of a transaction. Only the
+        result is stored now. The ``on_failure`` job runs the hooks and errbacks, which could wait for the task's locks.
         """
         self._job.discard_thread()
         interrupt()
@@ -205,7 +214,10 @@ class Execution:
         self._job.abandon(error)
 
     def _fail(self, error: Exception) -> NoReturn:
-        """Report a failure that Celery does not know of. If that fails too, the ``on_failure`` job tries again."""
+        """Tell Celery about a failure that its tracer has not reported, and make the job dead.
+
+        If reporting fails, the job's ``on_failure`` job tries again.
+        """
         if self._job.has_ended:
             self._claim.check()  # its on_failure job reports it
         try:
@@ -217,14 +229,14 @@ class Execution:
         self._end_reported(error)
 
     def _end_reported(self, error: Exception) -> NoReturn:
-        """Make the job dead without its ``on_failure`` job, which would report it a second time."""
-        with suppress(Exception):  # that is better than running the task again
+        """Make the job dead once Celery knows of *error*, without an ``on_failure`` job that would report it again."""
+        with suppress(Exception):  # a second report is better than running the task again
             self._job.update({}, on_failure=None)
         self._job.fail(_without_arguments(error))
 
 
 def _report(app: Any, sender: Sender, function: Callable[[], None]) -> None:
-    """Call *function*, which does the work of Celery's parent process, apart from the state of any task."""
+    """Call *function*, which reports the end of a task to Celery, outside any task's thread and session."""
     with sender.sending_to(Destination(ignores_sessions=True)):
         call_in_new_thread(app, function)
 

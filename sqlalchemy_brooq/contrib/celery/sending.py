@@ -24,7 +24,10 @@ from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_top
 AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session[Any]
 
 AS_GIVEN: Final = "brooq_as_given"
-"""The option in which ``send_task`` passes on the options that Celery converts or fills in, such as ``countdown``."""
+"""The key of an extra message option that has the caller's original values of options such as ``countdown``.
+
+Celery converts or fills in these options before the `Sender` sees the message.
+"""
 _BROKER_OPTIONS: Final = frozenset(
     {"exchange", "routing_key", "declare", "serializer", "compression"}
     | {"retry", "retry_policy", "timeout", "confirm_timeout"}
@@ -33,7 +36,10 @@ _BROKER_OPTIONS: Final = frozenset(
 
 
 class Call(NamedTuple):
-    """A message, with the values for its job. A duration counts on the database's clock, and in `advance`."""
+    """A Celery message, with the topic, priority, start and expiry of the job that will carry it.
+
+    Relative times stay a ``timedelta``, so that they count on the database's clock and the test helpers can move them.
+    """
 
     message: Message
     topic: str
@@ -42,7 +48,7 @@ class Call(NamedTuple):
     expires: datetime | timedelta | None
 
     def to_job(self) -> brooq.Job:
-        """Return a new job. If it ends outside the task, its ``on_failure`` job tells Celery."""
+        """Return a new job. Its ``on_failure`` job tells Celery if it ends without the task doing so, as by expiry."""
         start: dict[str, Any] = {"delay" if isinstance(self.start, timedelta) else "available_at": self.start}
         payload, hook = self.message.to_payload(), queue_topic(self.message.queue)
         return brooq.Job(self.topic, payload, priority=self.priority, expires=self.expires, on_failure=hook, **start)
@@ -58,18 +64,24 @@ class RunningTask(Protocol):
         """Return whether Celery itself makes the call *task_id*, to continue the canvas of this task."""
 
     def retry(self, call: Call | None) -> None:
-        """Arrange for the retry. *call* is ``None`` if it has gone to the broker."""
+        """Record that the task has asked for the retry *call*, which is ``None`` if it was sent to the broker."""
 
 
 @dataclass(slots=True)
 class Destination:
-    """Where the calls in a block go. Without any value, each is committed at once."""
+    """Where the jobs of Celery calls are written: to a `session`, or to the `chain` of the running job.
+
+    With neither, each job is committed at once. `task` is the running Celery task, which takes its own retries.
+    """
 
     session: Session | None = None
     chain: Callable[[brooq.Job], None] | None = None
     task: RunningTask | None = None
     ignores_sessions: bool = False
-    """Whether Celery itself makes the calls. Nobody would commit a session that a task's class passes for them."""
+    """Whether ``in_transaction`` has no effect, because the calls come from beat or from reporting a failure.
+
+    A custom task class may still pass a session for such a call, but nobody would commit that session.
+    """
 
 
 class Sender:
@@ -88,7 +100,7 @@ class Sender:
             yield
         finally:
             self._destination.reset(token)
-            # An asyncio task that was started in the block keeps the object.
+            # An asyncio task that was started in the block still sees this destination, and must no longer use it.
             destination.session = destination.chain = destination.task = None
 
     @contextmanager
@@ -145,7 +157,7 @@ class Sender:
     def to_call(
         self, message: Message, headers: dict[str, Any], properties: dict[str, Any], given: dict[str, Any]
     ) -> Call:
-        """Return *message* with the values for its job. *given* is as for `AS_GIVEN`."""
+        """Return the `Call` for *message*. *given* has the caller's original options, such as ``countdown``."""
         topic = self.routing.topic(message.task, message.queue)
         priority = self.routing.priority(message.task, properties.get("priority"))
         start = _parse_time(given.get("countdown") or None, headers["eta"])  # Celery ignores a countdown of 0
@@ -170,7 +182,10 @@ class Sender:
 
 
 def _limits_of_call(task: Any, limits: list[float | None]) -> list[float | None]:
-    """Omit the time limits that are the task's own, so that a changed limit applies to waiting jobs and to replays."""
+    """Return a call's hard and soft time *limits*, with ``None`` for each that equals the limit of *task*.
+
+    The job then does not store the task's limit, so a change in the code also applies to waiting jobs and replays.
+    """
     own = (None, None) if task is None else internals.time_limits(task)
     return [None if limit == default else limit for limit, default in zip(limits, own, strict=True)]
 
@@ -187,7 +202,10 @@ def _sync_session(session: AnySession) -> Session:
 
 
 def _parse_time(seconds: object, timestamp: str | None) -> datetime | timedelta | None:
-    """Return the duration that the caller gave, or else Celery's *timestamp*, which is in UTC unless it has a zone."""
+    """Return a call's start or expiry: the *seconds* that the caller gave, or else Celery's ISO *timestamp*.
+
+    A timestamp without a time zone is in UTC.
+    """
     if not timestamp:
         return None
     if isinstance(seconds, int | float):
