@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import logging
-import math
 import threading
-import time
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
@@ -29,11 +26,13 @@ from sqlalchemy_brooq.db.connection import SocketHandle, limit_connect, short_tr
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.db.sql.common import tune_planner
 from sqlalchemy_brooq.db.sql.jobs import Order
-from sqlalchemy_brooq.errors import BrooqError, JobNotFound
+from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.models.overrides import describe_limits, split_override
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, Enqueued, JobState
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
+from sqlalchemy_brooq.web.cache import CACHE_TTL, Cache
+from sqlalchemy_brooq.web.errors import DatabaseUnavailableError, TooManyJobsError
 from sqlalchemy_brooq.web.schemas import Changes, Replay, ScheduleAction, ScheduleChange, ScheduleSearch
 
 audit_log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web.audit"))
@@ -50,29 +49,14 @@ CLIENT_TIMEOUT_MARGIN: Final = timedelta(seconds=10)
 """How far a transaction may exceed the statement timeout before its connection is aborted."""
 SEARCH_TIMEOUT_FACTOR: Final = 10
 """The multiple of the statement timeout that an expensive search, or the grouping of failures, may take."""
-CACHE_TTL: Final = timedelta(seconds=1)
 MAX_CACHE_TTL: Final = timedelta(minutes=1)
-MAX_TIMEOUT_TTL: Final = timedelta(seconds=10)
-"""The longest time for which a query's timeout is cached, so that the query is not repeated."""
 JOBS_PER_CACHED_SECOND: Final = 2_500
 """Statistics are cached for one second per this many jobs that they read: 10 s for 25,000 jobs."""
 MAX_VOLUME: Final = JOBS_PER_CACHED_SECOND * int(MAX_CACHE_TTL.total_seconds())
 """The number of jobs at which the cache reaches `MAX_CACHE_TTL`, so that counting more would change nothing."""
 DAY_BUCKETS: Final = (timedelta(days=1), 48)
-MAX_CACHE_ENTRIES: Final = 200
+
 _AUDIT_EVENTS: Final[Mapping[Action, str]] = {"cancel": "canceled", "replay": "replayed", "retry": "expedited"}
-
-
-class DatabaseUnavailableError(BrooqError):
-    """A query failed. ``details`` may contain host names and is only for the log."""
-
-    def __init__(self, message: str, details: str = "") -> None:
-        super().__init__(message)
-        self.details = details
-
-
-class TooManyJobsError(BrooqError):
-    """A bulk action matches more jobs than the user confirmed, or more than `MAX_BULK_JOBS`."""
 
 
 class MaxAge(NamedTuple):
@@ -461,55 +445,6 @@ class Backend:
         finally:
             timer.cancel()
             timer.join()
-
-
-class Cache:
-    """A TTL cache in which concurrent callers share one computation.
-
-    Database errors are cached too, so that during an outage the callers do not each wait for a timeout.
-    """
-
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
-        self._lock = threading.Lock()
-        self._entries: dict[Hashable, _CacheEntry] = {}
-
-    def get(self, key: Hashable, ttl: timedelta, compute: Callable[[], _T]) -> _T:
-        """Return the cached value, calling *compute* if it is missing or has expired."""
-        entry = self._get_entry(key)
-        with entry.lock:
-            if entry.expires_at <= self._clock():
-                try:
-                    entry.value = compute()
-                except QueryTimeout as error:
-                    entry.value, ttl = error, min(ttl, MAX_TIMEOUT_TTL)
-                except DatabaseUnavailableError as error:
-                    entry.value, ttl = error, CACHE_TTL
-                entry.expires_at = self._clock() + ttl.total_seconds()
-            if isinstance(entry.value, Exception):
-                raise copy.copy(entry.value)  # threads must not share a traceback
-            return cast(_T, entry.value)
-
-    def clear(self) -> None:
-        """Remove all entries."""
-        with self._lock:
-            self._entries.clear()
-
-    def _get_entry(self, key: Hashable) -> _CacheEntry:
-        with self._lock:
-            if key not in self._entries:
-                now = self._clock()
-                live = {k: entry for k, entry in self._entries.items() if entry.expires_at > now or entry.lock.locked()}
-                self._entries = live if len(live) < MAX_CACHE_ENTRIES else {}
-            # Not a default_factory, which would miss a later gevent patch and then block all greenlets.
-            return self._entries.setdefault(key, _CacheEntry(threading.Lock()))
-
-
-@dataclass(slots=True)
-class _CacheEntry:
-    lock: threading.Lock
-    expires_at: float = -math.inf
-    value: Any = None
 
 
 def current_backend() -> Backend:

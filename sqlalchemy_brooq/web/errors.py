@@ -13,14 +13,27 @@ from werkzeug.exceptions import BadHost, HTTPException
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.admin.schedules import ScheduleNotFoundError
-from sqlalchemy_brooq.errors import InvalidJob, JobNotFound
+from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
-from sqlalchemy_brooq.web.backend import DatabaseUnavailableError, TooManyJobsError
 from sqlalchemy_brooq.web.schemas import Changes, Problem
 
 log = redact_tracebacks(logging.getLogger("sqlalchemy_brooq.web"))
 
 PROBLEM_JSON: Final = "application/problem+json"
+
+
+class DatabaseUnavailableError(BrooqError):
+    """A query failed. ``details`` may contain host names and is only for the log."""
+
+    def __init__(self, message: str, details: str = "") -> None:
+        super().__init__(message)
+        self.details = details
+
+
+class TooManyJobsError(BrooqError):
+    """A bulk action matches more jobs than the user confirmed, or more than one request may change."""
+
+
 # Exceptions whose messages are safe to show to the client.
 _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
     InvalidQuery: HTTPStatus.UNPROCESSABLE_ENTITY,

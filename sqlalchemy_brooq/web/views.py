@@ -33,8 +33,8 @@ from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH, Attribution
 from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
 from sqlalchemy_brooq.web import charts, formatting, graph, steps, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
-from sqlalchemy_brooq.web.backend import DAY_BUCKETS, MAX_BULK_JOBS, TooManyJobsError, current_backend
-from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, skip_reason
+from sqlalchemy_brooq.web.backend import DAY_BUCKETS, MAX_BULK_JOBS, current_backend
+from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, TooManyJobsError, skip_reason
 from sqlalchemy_brooq.web.forms import WAITING_LABELS, BulkForm, LimitsForm, Pagination, SearchForm
 from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, TopicParams, validate
 from sqlalchemy_brooq.web.topics import TopicOrder, TopicRow, counted_jobs_url

@@ -11,8 +11,10 @@ from sqlalchemy import URL, Engine, create_engine, event
 
 from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
-from sqlalchemy_brooq.web import Grant, Role, auth, backend, create_app
-from sqlalchemy_brooq.web.backend import CACHE_TTL, Backend, Cache, DatabaseUnavailableError
+from sqlalchemy_brooq.web import Grant, Role, auth, create_app
+from sqlalchemy_brooq.web.backend import Backend
+from sqlalchemy_brooq.web.cache import CACHE_TTL, Cache
+from sqlalchemy_brooq.web.errors import DatabaseUnavailableError
 from tests.support.rows import insert_jobs
 from tests.support.web import CSRF_HEADERS, CSRF_TOKEN, OFFLINE_ENGINE, ApiClient
 
@@ -112,7 +114,7 @@ def test_cache_evicts_expired_and_excess_entries(monkeypatch: pytest.MonkeyPatch
     cache.get("c", SECOND, str)
     assert {*cache._entries} == {"c"}
 
-    monkeypatch.setattr(backend, "MAX_CACHE_ENTRIES", 3)
+    monkeypatch.setattr("sqlalchemy_brooq.web.cache.MAX_CACHE_ENTRIES", 3)
     for name in "defgh":
         cache.get(name, SECOND, str)
         assert len(cache._entries) <= 3
