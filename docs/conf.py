@@ -20,7 +20,8 @@ sys.path.insert(0, str(Path(__file__).parent.parent))
 import inventories
 
 from sqlalchemy_brooq import __version__, queue
-from sqlalchemy_brooq.config import OPTIONS, SETTINGS
+from sqlalchemy_brooq.config import SETTINGS
+from sqlalchemy_brooq.config.options import OPTIONS
 
 # The module imports this name only for type checkers, and autodoc needs it to resolve the signatures of Queue.
 vars(queue)["CollectorRegistry"] = CollectorRegistry
@@ -46,7 +47,7 @@ maximum_signature_line_length = 80
 nitpicky = True
 nitpick_ignore_regex = [
     # Internal types that appear in signatures.
-    ("py:class", r"sqlalchemy_brooq\.(config\.\w+Keywords|runtime\.handlers\.\w+|queue\.Function)"),
+    ("py:class", r"sqlalchemy_brooq\.(config\.options\.\w+Keywords|runtime\.handlers\.\w+|queue\.Function)"),
     ("py:class", r"sqlalchemy_brooq\.(migrations\.helpers\.Op|testing\.idempotency\.SideEffects)"),
     ("py:(class|obj)", r"sqlalchemy_brooq\.tasks\.\w+|(typing\.)?~?[PR](\.args|\.kwargs)?"),
     ("py:class", r"(sqlalchemy_brooq\.(claim|models\.job)\.)?~?(_Hook|_R|_P(\.\w+)?)"),

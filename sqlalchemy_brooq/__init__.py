@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from sqlalchemy_brooq import migrations, tracing
 from sqlalchemy_brooq.claim import Claim, current_claim
-from sqlalchemy_brooq.config import Config, HandlerKeywords, HandlerOptions
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.errors import (
     AttemptTimeout,
     BrooqError,

@@ -21,7 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.config import HandlerOptions
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.db.connection import check_out, short_transaction
 from sqlalchemy_brooq.db.errors import format_error, is_transient
 from sqlalchemy_brooq.db.sql.steps import renewed_attempts, update_unfinished

@@ -20,15 +20,9 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.config import (
-    SETTINGS,
-    CallKeywords,
-    Config,
-    HandlerKeywords,
-    HandlerOptions,
-    suggest_name,
-    warn_about_unread_variables,
-)
+from sqlalchemy_brooq.config import SETTINGS, Config, warn_about_unread_variables
+from sqlalchemy_brooq.config.fields import suggest_name
+from sqlalchemy_brooq.config.options import CallKeywords, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.db.connection import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError

@@ -22,7 +22,8 @@ from sqlalchemy.orm import Mapped, Mapper, mapped_column, validates
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq import models
-from sqlalchemy_brooq.config import BOOLEAN, OPTIONS, SCHEDULE_OPTIONS, Missed, Overlap, find_ignored_timing
+from sqlalchemy_brooq.config.fields import BOOLEAN
+from sqlalchemy_brooq.config.options import OPTIONS, SCHEDULE_OPTIONS, Missed, Overlap, find_ignored_timing
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import Base, MergedIfChanged
 from sqlalchemy_brooq.models.topics import HasTopic, TopicLike

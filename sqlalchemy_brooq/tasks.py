@@ -15,7 +15,8 @@ from uuid import UUID
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.config import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions, find_unknown
+from sqlalchemy_brooq.config.fields import find_unknown
+from sqlalchemy_brooq.config.options import KEY_LIMITS, OPTIONS, CallKeywords, HandlerOptions
 from sqlalchemy_brooq.errors import (
     ConfigError,
     InvalidJob,

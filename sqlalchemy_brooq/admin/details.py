@@ -21,7 +21,7 @@ from sqlalchemy import Executable
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, to_override
 from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, format_iso, from_json, indent_json
-from sqlalchemy_brooq.config import RATE_LIMITS
+from sqlalchemy_brooq.config.options import RATE_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql

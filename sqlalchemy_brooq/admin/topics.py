@@ -16,7 +16,7 @@ from sqlalchemy_brooq.admin.details import Reason
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
-from sqlalchemy_brooq.config import KEY_LIMITS
+from sqlalchemy_brooq.config.options import KEY_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql

@@ -15,7 +15,7 @@ from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.cli import database, dev, jobs, limits, run, schedules, web
 from sqlalchemy_brooq.cli.errors import translate_errors
 from sqlalchemy_brooq.cli.options import IS_PROGRAM
-from sqlalchemy_brooq.config import suggest_name
+from sqlalchemy_brooq.config.fields import suggest_name
 
 __all__ = ["execute", "main"]
 

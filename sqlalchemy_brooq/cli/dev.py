@@ -29,7 +29,8 @@ from sqlalchemy_brooq.cli.options import (
     pool_option,
 )
 from sqlalchemy_brooq.cli.web import DEFAULT_ADDRESS, bind_server, check_access, dashboard_banner
-from sqlalchemy_brooq.config import Config, host_and_port, is_loopback
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.fields import host_and_port, is_loopback
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.schema import translated_schema, with_schema
 from sqlalchemy_brooq.migrations import migrate

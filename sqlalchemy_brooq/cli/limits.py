@@ -14,7 +14,7 @@ from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import UsageError
 from sqlalchemy_brooq.cli.jobs import warn_if_unknown
 from sqlalchemy_brooq.cli.options import Parsed, connect, database_options, json_option, reason_option
-from sqlalchemy_brooq.config import LIMITS, OPTIONS
+from sqlalchemy_brooq.config.options import LIMITS, OPTIONS
 from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.models.overrides import OVERRIDABLE

@@ -27,7 +27,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.cli.errors import ApplicationError, CommandError, UsageError, first_line
 from sqlalchemy_brooq.cli.logs import enable_own_loggers
-from sqlalchemy_brooq.config import ENV_PREFIX, SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
+from sqlalchemy_brooq.config import SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
+from sqlalchemy_brooq.config.fields import ENV_PREFIX
 from sqlalchemy_brooq.db.connection import (
     CONNECT_TIMEOUT,
     Transactions,

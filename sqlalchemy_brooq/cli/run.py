@@ -43,7 +43,8 @@ from sqlalchemy_brooq.cli.options import (
 )
 from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
-from sqlalchemy_brooq.config import NEVER, SETTINGS, Config, find_origins
+from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
+from sqlalchemy_brooq.config.fields import NEVER
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.runtime.group import QueueGroup

@@ -27,7 +27,8 @@ from sqlalchemy_brooq.cli.options import (
     log_options,
     read_secret,
 )
-from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, SECRET, Config, host_and_port, is_loopback
+from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, Config
+from sqlalchemy_brooq.config.fields import SECRET, host_and_port, is_loopback
 from sqlalchemy_brooq.db.connection import short_transaction
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.models import require_postgresql

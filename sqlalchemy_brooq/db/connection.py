@@ -30,7 +30,7 @@ from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, may_connect_later, standard_errors
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from sqlalchemy_brooq.config import OPTIONS
+from sqlalchemy_brooq.config.options import OPTIONS
 from sqlalchemy_brooq.errors import ConfigError
 
 OVERRIDABLE: Final = ("rate_limit", "global_concurrency")

@@ -15,7 +15,7 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
-from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, HandlerOptions
+from sqlalchemy_brooq.config.options import SCHEDULE_OPTIONS, HandlerOptions
 from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.errors import format_error, is_row_rejected, isolate_rejected_rows
 from sqlalchemy_brooq.db.sql import schedules as sql

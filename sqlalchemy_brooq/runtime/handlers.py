@@ -15,7 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import SCHEDULE_OPTIONS, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, RegistrationError
 from sqlalchemy_brooq.models.topics import HasTopic
 from sqlalchemy_brooq.payload import ReturnType, is_payload_type

@@ -10,7 +10,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NoReturn
 
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
-from sqlalchemy_brooq.config import Config, HandlerOptions, find_unknown
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.fields import find_unknown
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.errors import LifecycleError, Shutdown, StepFailed, Suspended
 from sqlalchemy_brooq.models import Job, parse_job_id, validate_headers, validate_priority, validate_topic
 from sqlalchemy_brooq.states import PREDECESSORS, Lease, Parent

@@ -25,7 +25,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.config import MAX_INTEGER, ResolvedOptions
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
+from sqlalchemy_brooq.config.options import ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows, short_transaction
 from sqlalchemy_brooq.db.engines import sync_engine
 from sqlalchemy_brooq.db.sql import claim as claim_sql

@@ -30,7 +30,8 @@ from werkzeug.exceptions import BadHost, Forbidden, NotFound, TooManyRequests
 from werkzeug.http import parse_cookie
 from werkzeug.wrappers import Response
 
-from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, is_loopback
+from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH
+from sqlalchemy_brooq.config.fields import is_loopback
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.models.attribution import Attribution, user_label, validate_attribution
 from sqlalchemy_brooq.web.backend import audit_log

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
 from sqlalchemy_brooq.admin.topics import TopicHolds
-from sqlalchemy_brooq.config import MAX_INTEGER, parse_rate
+from sqlalchemy_brooq.config.fields import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Order, Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH

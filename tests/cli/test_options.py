@@ -15,7 +15,8 @@ from sqlalchemy import create_engine
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.errors import UsageError
 from sqlalchemy_brooq.cli.options import load_dotenv, read_overrides, resolve_url
-from sqlalchemy_brooq.config import SETTINGS, Config, HandlerOptions
+from sqlalchemy_brooq.config import SETTINGS, Config
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
 from sqlalchemy_brooq.queue import queue_state
 from tests.support.commands import SECRET, UNREACHABLE_URL, invoke

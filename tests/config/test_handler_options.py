@@ -7,7 +7,8 @@ from typing import Any, assert_type, cast
 
 import pytest
 
-from sqlalchemy_brooq.config import Config, HandlerKeywords, HandlerOptions, ResolvedOptions
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import HandlerKeywords, HandlerOptions, ResolvedOptions
 from sqlalchemy_brooq.errors import ConfigError
 
 

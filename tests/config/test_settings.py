@@ -7,7 +7,9 @@ from typing import Any, get_type_hints
 
 import pytest
 
-from sqlalchemy_brooq.config import MAX_INTEGER, OPTIONS, SETTINGS, Config, HandlerKeywords
+from sqlalchemy_brooq.config import SETTINGS, Config
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
+from sqlalchemy_brooq.config.options import OPTIONS, HandlerKeywords
 from sqlalchemy_brooq.errors import ConfigError
 from sqlalchemy_brooq.util.durations import MAX_DURATION
 

@@ -15,7 +15,9 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import migrations, testing, tracing
 from sqlalchemy_brooq.cli import main
-from sqlalchemy_brooq.config import OPTIONS, SETTINGS, Setting
+from sqlalchemy_brooq.config import SETTINGS
+from sqlalchemy_brooq.config.fields import Setting
+from sqlalchemy_brooq.config.options import OPTIONS
 from sqlalchemy_brooq.models import JOB, STORAGE_PARAMETERS
 from sqlalchemy_brooq.states import CLAIMABLE, TERMINAL, TRANSITIONS, JobState
 from sqlalchemy_brooq.tasks import JobKeywords

@@ -29,7 +29,7 @@ from sqlalchemy.dialects.postgresql import JSONB, aggregate_order_by
 from sqlalchemy.sql.expression import CTE, ColumnElement, Executable, FromClause, Grouping
 from sqlalchemy.types import Boolean, Double, Integer, Text
 
-from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,
     INTEGER_ARRAY,

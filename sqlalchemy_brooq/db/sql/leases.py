@@ -10,7 +10,7 @@ from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import BigInteger, Boolean, Double, Integer, Text
 
-from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.sql.claim import claim_statuses
 from sqlalchemy_brooq.db.sql.common import (
     CLAIM_KEY,

@@ -18,7 +18,7 @@ from uuid import UUID
 
 from sqlalchemy import Connection
 
-from sqlalchemy_brooq.config import KEY_LIMITS, ResolvedOptions
+from sqlalchemy_brooq.config.options import KEY_LIMITS, ResolvedOptions
 from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.models.overrides import apply_override, describe_limits, split_override

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from sqlalchemy_brooq.config import parse_rate
+from sqlalchemy_brooq.config.fields import parse_rate
 from sqlalchemy_brooq.db.connection import Rows
 
 DEFAULT_BURST_TIME: Final = 0.1

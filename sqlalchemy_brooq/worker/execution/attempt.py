@@ -20,7 +20,7 @@ from enum import Enum, auto
 from typing import Any, Final, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
-from sqlalchemy_brooq.config import ResolvedOptions
+from sqlalchemy_brooq.config.options import ResolvedOptions
 from sqlalchemy_brooq.db.connection import LoginHistory
 from sqlalchemy_brooq.errors import Interruption, LeaseLost
 from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome

@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, sqlstate
 from sqlalchemy_brooq.db.sql.batches import load_cursor, save_cursor
 from sqlalchemy_brooq.db.sql.common import AnySelect, set_lock_timeout

@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Any, Final, TypeVar
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.config import KEY_LIMITS
+from sqlalchemy_brooq.config.options import KEY_LIMITS
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.errors import AttemptTimeout, PayloadMismatch
 from sqlalchemy_brooq.models.outcomes import Outcome

@@ -11,7 +11,7 @@ from typing import Final
 
 from sqlalchemy_brooq import errors
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
-from sqlalchemy_brooq.config import ResolvedOptions, RetryOn
+from sqlalchemy_brooq.config.options import ResolvedOptions, RetryOn
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.errors import Interruption, find_exception, find_misuse
 from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome

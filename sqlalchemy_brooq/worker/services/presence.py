@@ -9,7 +9,8 @@ from typing import Any, Final
 
 from sqlalchemy.exc import SQLAlchemyError
 
-from sqlalchemy_brooq.config import LIMITS, Config
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import LIMITS
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.util.log import log

@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from sqlalchemy_brooq.claim import counted_attempts
-from sqlalchemy_brooq.config import Config, format_timeout
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.fields import format_timeout
 from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED

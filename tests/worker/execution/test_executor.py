@@ -13,7 +13,8 @@ from prometheus_client import CollectorRegistry
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.config import Config, HandlerOptions
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.states import Event
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.util.uuid7 import new_id

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from sqlalchemy.exc import DBAPIError, OperationalError, PendingRollbackError
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.config import Config, HandlerOptions, ResolvedOptions
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import HandlerOptions, ResolvedOptions
 from sqlalchemy_brooq.db.errors import format_error, sanitize_text
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import MAX_ERROR_LENGTH, Event

@@ -13,7 +13,7 @@ from sqlalchemy import Engine, event, func, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.config import HandlerOptions
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
