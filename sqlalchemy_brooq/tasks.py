@@ -145,7 +145,7 @@ class JobFactory(HasTopic, Generic[P]):
             raise mark_misuse(TypeError("; ".join(problems)))
         # Copy an iterator of parents, which the factory's first job would otherwise exhaust.
         given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
-        _validate({name: value for name, value in given.items() if name not in _CHECKED_LATER})
+        _validate_job_keywords({name: value for name, value in given.items() if name not in _CHECKED_LATER})
         if problem := _find_hook_mismatch(self, given.get("on_failure")):
             raise InvalidJob(problem)
         inherited = dict(self._keywords)
@@ -167,7 +167,7 @@ class JobFactory(HasTopic, Generic[P]):
                     keywords[name] = value.render(self._parameters.load(payload))
                 except PayloadMismatch as error:
                     raise InvalidJob(f"the payload does not fit the task {self.topic!r}: {error}") from None
-                _validate({name: keywords[name]})
+                _validate_job_keywords({name: keywords[name]})
             elif isinstance(value, timedelta):
                 keywords[name] = format_duration(value)
         return {name: value for name, value in keywords.items() if value}
@@ -238,7 +238,7 @@ def _default_topic(function: Callable[..., Any]) -> str:
         raise RegistrationError(f'the name of {function!r} is not a valid topic: use @queue.task("topic")') from None
 
 
-def _validate(keywords: Mapping[str, Any]) -> None:
+def _validate_job_keywords(keywords: Mapping[str, Any]) -> None:
     with without_enqueue_hooks():
         Job("task", **keywords)
 
@@ -259,7 +259,7 @@ def _split_keywords(keywords: Mapping[str, Any]) -> tuple[HandlerOptions, dict[s
     defaults = {name: given.pop(name) for name in keywords if name in JobKeywords.__optional_keys__}
     options = HandlerOptions(**given)
     try:
-        _validate(defaults | {name: "key" for name in KEY_COLUMNS if callable(defaults.get(name))})
+        _validate_job_keywords(defaults | {name: "key" for name in KEY_COLUMNS if callable(defaults.get(name))})
     except InvalidJob as error:
         raise ConfigError([str(error)]) from None
     if defaults.get("concurrency_key") and not any(getattr(options, name) for name in KEY_LIMITS):

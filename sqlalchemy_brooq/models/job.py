@@ -382,8 +382,8 @@ Nothing resets ``claimed_at``, so a requeued job cannot collide with a newer job
 Index("job_debounce", Job.topic, Job.debounce_key, unique=True, postgresql_where=DEBOUNCING)
 
 # A row never enters this index through an update, so no statement of a worker can conflict with a producer's insert.
-_HOLDS_UNIQUE_KEY: Final = text("unique_key IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')")
-Index("job_unique", Job.topic, Job.unique_key, unique=True, postgresql_where=_HOLDS_UNIQUE_KEY)
+_OWNS_UNIQUE_KEY: Final = text("unique_key IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')")
+Index("job_unique", Job.topic, Job.unique_key, unique=True, postgresql_where=_OWNS_UNIQUE_KEY)
 
 _BLOCKED: Final = "waits_for IS NOT NULL AND state NOT IN ('done', 'dead', 'canceled')"
 Index("job_waiting", Job.waits_for, Job.id, postgresql_where=text(_BLOCKED))

@@ -8,7 +8,7 @@ Payloads may contain secrets, so their values never appear in error messages or 
 
 from __future__ import annotations
 
-from sqlalchemy_brooq.payload.adapters import Loader, is_payload_type, make_loader
+from sqlalchemy_brooq.payload.adapters import is_payload_type, make_loader
 from sqlalchemy_brooq.payload.codec import Codec, make_argument_codec
 from sqlalchemy_brooq.payload.forms import has_masked_secret
 from sqlalchemy_brooq.payload.jsonb import MAX_DEPTH, Serializer
@@ -19,7 +19,6 @@ __all__ = [
     "EMPTY",
     "MAX_DEPTH",
     "Codec",
-    "Loader",
     "ReturnType",
     "Serializer",
     "StepCodec",

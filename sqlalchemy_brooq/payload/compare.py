@@ -107,7 +107,7 @@ class ModelField(NamedTuple):
 
 def find_unset(value: Any) -> list[ModelField]:
     """Return the fields of the pydantic models in *value* that are unset and would get the same default again."""
-    found = (ModelField(type(model), name) for model, name in _iter_unset(value) if _has_default(model, name))
+    found = (ModelField(type(model), name) for model, name in _iter_unset(value) if _is_at_stable_default(model, name))
     return list(dict.fromkeys(found))
 
 
@@ -119,7 +119,7 @@ def mark_as_set(value: Any, omit: Collection[ModelField]) -> Any:
 
     def find_needed(root: Any) -> Iterator[tuple[Any, str]]:
         for model, name in _iter_unset(root):
-            if (type(model), name) not in omit or not _has_default(model, name):
+            if (type(model), name) not in omit or not _is_at_stable_default(model, name):
                 yield model, name
 
     if not any(find_needed(value)):
@@ -138,7 +138,7 @@ def _iter_unset(value: Any) -> Iterator[tuple[Any, str]]:
         yield from ((model, name) for name in type(model).model_fields if name not in is_set)
 
 
-def _has_default(model: Any, name: str) -> bool:
+def _is_at_stable_default(model: Any, name: str) -> bool:
     """Return whether the field *name* is unset, and would get the same value in another process."""
     field = type(model).model_fields.get(name)
     if field is None or name in model.model_fields_set:
@@ -150,7 +150,7 @@ def _has_default(model: Any, name: str) -> bool:
         return is_equal(field.default, value)  # an unset list may have been changed in place
     # A factory may read the clock or the current request, so calling it again here would prove nothing.
     if field.default_factory is type(value) and _is_base_model(value):
-        return all(_has_default(value, nested) for nested, _ in get_members(value))
+        return all(_is_at_stable_default(value, nested) for nested, _ in get_members(value))
     return isinstance(value, (*_SEQUENCES, dict, AbstractSet)) and not value
 
 

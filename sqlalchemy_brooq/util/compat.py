@@ -11,9 +11,9 @@ import copy
 import sys
 import traceback
 from _queue import SimpleQueue
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from sqlalchemy import Connection, Dialect, Engine, Executable, Pool, PoolProxiedConnection, Table
 from sqlalchemy.engine.base import OptionEngine
@@ -22,8 +22,6 @@ from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.orm.collections import collection_adapter
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.util import concurrency
-
-_T = TypeVar("_T")
 
 INSTANCE_STATE: Final = "_sa_instance_state"
 """The key in an object's ``__dict__`` under which SQLAlchemy keeps its own state."""
@@ -43,13 +41,9 @@ in_greenlet: Final = concurrency.in_greenlet
 NativeQueue = SimpleQueue
 """The original ``queue.SimpleQueue``. Even with ``thread=False``, gevent replaces it with one that hangs in threads."""
 
-_await: Final = concurrency.await_ if hasattr(concurrency, "await_") else concurrency.await_only  # renamed in 2.1
+await_: Final = concurrency.await_ if hasattr(concurrency, "await_") else concurrency.await_only  # renamed in 2.1
+"""Waits for an awaitable in sync code that runs inside ``run_sync``."""
 _SQLALCHEMY_LISTENER_MODULES: Final = ("sqlalchemy.engine.create", "sqlalchemy.engine.default", "sqlalchemy.util")
-
-
-def await_(awaitable: Awaitable[_T]) -> _T:
-    """Wait for *awaitable* in sync code that runs inside ``run_sync``."""
-    return _await(awaitable)
 
 
 def is_flushing(session: Session) -> bool:

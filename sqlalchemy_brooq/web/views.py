@@ -523,10 +523,10 @@ def _schedule_params() -> dict[str, Any]:
     return {name: value for name in ("prefix", "after") if (value := request.args.get(name))}
 
 
-def _catch_timeout(query: Callable[..., object], *args: object, **kwargs: object) -> object:
+def _catch_timeout(query: Callable[..., object], *args: object) -> object:
     """Return the result or the `QueryTimeout`, so that one slow query does not fail the whole page."""
     try:
-        return query(*args, **kwargs)
+        return query(*args)
     except QueryTimeout as error:
         return error
 
