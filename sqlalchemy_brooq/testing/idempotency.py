@@ -408,7 +408,7 @@ def _format_row(row: _Row) -> str:
 
 
 def _format_value(value: object) -> str:
-    is_placeholder = value in (_GENERATED_PLACEHOLDER, _TIMESTAMP_PLACEHOLDER)
+    is_placeholder = value in (_GENERATED_PLACEHOLDER, _TIMESTAMP_PLACEHOLDER, _LATER_PLACEHOLDER)
     return str(value) if is_placeholder else _truncate(repr(value), _MAX_VALUE_LENGTH)
 
 

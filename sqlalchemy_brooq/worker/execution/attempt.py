@@ -18,7 +18,7 @@ from enum import Enum, auto
 from typing import Any, Final, Protocol
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.config import ResolvedOptions
+from sqlalchemy_brooq.config.options import ResolvedOptions
 from sqlalchemy_brooq.errors import Interruption
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.payload import ReturnType
