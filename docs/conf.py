@@ -31,7 +31,14 @@ author = "the sqlalchemy-brooq authors"
 copyright = author  # noqa: A001 - sphinx's name
 release = version = __version__
 
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.intersphinx", "sphinx.ext.napoleon", "sphinx_llm.txt"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.intersphinx",
+    "sphinx.ext.napoleon",
+    "sphinx_copybutton",
+    "sphinx_llm.txt",
+]
 exclude_patterns = ["_build", "changes"]
 
 myst_heading_anchors = 3
@@ -58,6 +65,9 @@ nitpick_ignore_regex = [
 
 html_theme = "furo"
 html_title = f"sqlalchemy-brooq {release}"
+html_static_path = ["static"]
+html_css_files = ["tables.css"]
+html_js_files = ["tables.js"]
 
 #: For coding agents, llms.txt lists a Markdown copy of each page that concerns users.
 llms_txt_description = "Background jobs for SQLAlchemy applications on PostgreSQL, without a broker."
@@ -90,13 +100,28 @@ def list_settings(_app: Sphinx, what: str, name: str, _object: object, _options:
             lines.append(f":param {row.name}: {row.help} ({row.kind.name}{rule}; default ``{row.default_text}``)")
 
 
-def add_directives(_app: Sphinx, page: str, source: list[str]) -> None:
+def add_directives(app: Sphinx, page: str, source: list[str]) -> None:
     """Add the directives that the Markdown files omit, because GitHub would show them as code."""
     if page == "changelog":
         source[0] = "```{include} ../CHANGELOG.md\n```\n"
-    elif page.endswith("index"):
-        children = re.findall(r"^- \[.+?\]\(([\w-]+(?:/index)?)\.md\)", source[0], re.MULTILINE)
-        source[0] += "\n".join(["", "```{toctree}", ":hidden:", "", *children, "```", ""])
+    elif page == "index":
+        # The sidebar shows only the captions of the root page, so the groups of guides are declared here.
+        first, *others = toctrees(source[0])
+        guides = toctrees((app.srcdir / "how-to/index.md").read_text(), "how-to/")
+        source[0] += "".join([first, *guides, *others])
+    elif page.endswith("index") and page != "how-to/index":
+        source[0] += "".join(toctrees(source[0]))
+
+
+def toctrees(index: str, directory: str = "") -> list[str]:
+    """Return a toctree for each section of the page *index* that lists pages, with its heading as the caption."""
+    trees = []
+    for section in index.split("\n## ")[1:]:
+        caption = section.partition("\n")[0]
+        if pages := re.findall(r"^- \[.+?\]\(([\w-]+(?:/index)?)\.md\)", section, re.MULTILINE):
+            entries = "".join(f"{directory}{page}\n" for page in pages)
+            trees.append(f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n\n{entries}```\n")
+    return trees
 
 
 def prepare_markdown(app: Sphinx, doctree: document, _page: str) -> None:
