@@ -20,15 +20,9 @@ from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
-from sqlalchemy_brooq.config import (
-    SETTINGS,
-    CallKeywords,
-    Config,
-    HandlerKeywords,
-    HandlerOptions,
-    suggest_name,
-    warn_about_unread_variables,
-)
+from sqlalchemy_brooq.config import SETTINGS, Config, warn_about_unread_variables
+from sqlalchemy_brooq.config.fields import suggest_name
+from sqlalchemy_brooq.config.options import CallKeywords, HandlerKeywords, HandlerOptions
 from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
@@ -108,7 +102,7 @@ class Queue:
         if engine is None:
             self._state = QueueState(config, metrics_registry, session_factory, worker_engine)
         else:
-            # Given together with an engine, these two belong to it, and must not carry over to the next one.
+            # A session_factory or worker_engine that comes with an engine must not carry over to a later bind().
             self._state = QueueState(config, metrics_registry)
             self.bind(engine, session_factory=session_factory, worker_engine=worker_engine)
 
@@ -584,7 +578,10 @@ def _unknown_argument(name: str) -> TypeError:
 
 @contextlib.contextmanager
 def _logging_invalid(function: Callable[..., Any]) -> Iterator[None]:
-    """Log a ``ValueError``, such as the `InvalidJob` for a topic. Import scanners such as venusian ignore it."""
+    """Log and re-raise a ``ValueError`` from registering *function*, such as the `InvalidJob` for a bad topic.
+
+    Import scanners such as venusian swallow ``ValueError``, so the task would otherwise be missing without a trace.
+    """
     try:
         yield
     except ValueError as error:

@@ -27,7 +27,8 @@ from sqlalchemy_brooq.cli.options import (
     log_options,
     read_secret,
 )
-from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, SECRET, Config, host_and_port, is_loopback
+from sqlalchemy_brooq.config import MIN_TOKEN_LENGTH, Config
+from sqlalchemy_brooq.config.fields import SECRET, host_and_port, is_loopback
 from sqlalchemy_brooq.db.schema import check_schema
 from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.models import require_postgresql
@@ -197,7 +198,7 @@ def dashboard_banner(server: Any) -> str:
 def _serve(server: Any, sockets: dict[int, Any]) -> None:
     def stop(*_: object) -> None:
         for signum in STOP_SIGNALS:
-            signal.signal(signum, signal.SIG_IGN)  # a wrapper may forward the signal, which must not end the requests
+            signal.signal(signum, signal.SIG_IGN)  # a wrapper may repeat the signal; let the requests finish
         sockets.clear()  # ends the loop under gevent, where a request can receive the SystemExit and swallow it
         sys.exit(0)  # waitress then finishes the running requests
 

@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, Executable, PoolProxiedConnection, ev
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from sqlalchemy_brooq.config import MAX_INTEGER
+from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT, LoginHistory, limit_connect
 from sqlalchemy_brooq.db.errors import is_row_rejected, standard_errors
 from sqlalchemy_brooq.db.settings import CHECKS_CLIENT, adapt_to_pooler, configure_session, end_with_client

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import Engine, NullPool, Pool, PoolProxiedConnection
+from sqlalchemy import Engine, NullPool, PoolProxiedConnection
 
 from sqlalchemy_brooq.db.engines import probed_dialect
 from sqlalchemy_brooq.db.settings import CHECKS_CLIENT
@@ -312,7 +312,7 @@ class SharedPool(NullPool):
         connection.info[CHECKS_CLIENT] = False
         return connection
 
-    def recreate(self) -> Pool:
+    def recreate(self) -> Any:
         """Return this pool, so that an engine that is disposed of during a test keeps using the test's connection.
 
         To read the engine's connection arguments, the library needs a copy of the real pool instead.

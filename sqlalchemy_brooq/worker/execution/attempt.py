@@ -1,4 +1,4 @@
-"""The attempts of a worker, from the claim until the outcome is written.
+"""One attempt of a job in a worker, from the claim until the outcome is written.
 
 The handler, the watchdog and the heartbeat race to decide an attempt's outcome. The first to call
 `Attempt.begin_settling` or `Attempt.abandon` wins, and passes the outcome to the `AttemptTracker`.
@@ -12,31 +12,19 @@ import ctypes
 import math
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
-from datetime import timedelta
 from enum import Enum, auto
 from typing import Any, Final, Protocol
 
-from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts
-from sqlalchemy_brooq.config import ResolvedOptions
-from sqlalchemy_brooq.db.connecting import LoginHistory
-from sqlalchemy_brooq.errors import Interruption, LeaseLost
-from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome
+from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.config.options import ResolvedOptions
+from sqlalchemy_brooq.errors import Interruption
+from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.payload import ReturnType
 from sqlalchemy_brooq.states import Event, JobState, Progress
-from sqlalchemy_brooq.telemetry.logs import format_traceback
 from sqlalchemy_brooq.util.forks import fork_safe_lock
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
-from sqlalchemy_brooq.worker.execution import retry
-from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.middleware import Middleware
-from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
-from sqlalchemy_brooq.worker.wakeup import Wakeup
-
-_MAX_CHUNK_CHARS: Final = 2**23
-"""Total length of the results at which a chunk of outcomes is full."""
 
 _lock: Final = fork_safe_lock()
 """Protects the state of all attempts. A single lock is cheaper than creating a lock per job."""
@@ -55,7 +43,7 @@ class Handler:
     """The middleware that matches the topic, outermost first."""
     return_type: ReturnType | None = None
     lock_topic: str | None = None
-    """The topic whose lock and rate limit tokens this topic shares, for an extension."""
+    """The topic whose lock and rate limit this topic uses, if `extension.register` has topics share a limit."""
 
 
 class Stage(Enum):
@@ -91,9 +79,9 @@ class Attempt:
     """The job's ``expires_at``, after which the handler must not start. Like `lease_end`, this is a lower bound."""
     started_at: float = 0.0
     progressed_at: float = 0.0
-    """When a step or a message was last stored. The time limits count from then."""
+    """When a step or a message was last stored. The timeouts restart at that time."""
     discards_thread: bool = False
-    """Whether the handler may have left its thread in a state that must not reach another job."""
+    """Whether the handler's thread must not run another job, for example after a Celery ``time_limit``."""
     written_progress: Progress | None = None
     interrupted_at: float | None = None
     hung: bool = False
@@ -106,9 +94,9 @@ class Attempt:
     rejections: int = 0
     """How many times the database has rejected the outcome."""
     unconfirmed: dict[JobState, Outcome] | None = None
-    """Outcomes that were sent without a response. One of them may have been written."""
+    """The outcomes that were sent but not confirmed, by the state that they set. One may have been committed."""
     fenced_out: bool = False
-    """Whether the fence rejected the attempt's transaction."""
+    """Whether the attempt's transaction was rolled back because the claim no longer owned the job."""
     transaction_failed: bool = False
     """Whether the attempt's transaction failed outside of the handler, or a statement for its steps failed.
 
@@ -117,8 +105,8 @@ class Attempt:
     # The task or thread that receives an interruption. If both are None, the handler has to check its claim.
     _task: asyncio.Task[None] | None = None
     _thread: InterruptibleThread | None = None
-    # The connection of the attempt's transaction is in the first field while application code uses it, and in the
-    # second while the worker waits for a response.
+    # The connection of the attempt's transaction is in _handler_connection while application code uses it, and in
+    # _watched_connection while the worker waits for the response to one of its own statements.
     _handler_connection: Abortable | None = None
     _watched_connection: Abortable | None = None
     _watched_since: float = 0.0
@@ -135,7 +123,10 @@ class Attempt:
         return self.stage is Stage.SETTLING or self.stage is Stage.FINISHED
 
     def start(self) -> bool:
-        """Mark the attempt as running. Return False if it was concluded or expired, or may have lost its lease."""
+        """Mark the attempt as running, and return whether its handler may start.
+
+        It may not if the outcome is already decided, the job has expired, or the lease may have ended.
+        """
         with _lock:
             now = time.monotonic()
             if self._is_decided or now >= self.start_by or now >= self.lease_end:
@@ -145,12 +136,12 @@ class Attempt:
             return True
 
     def start_connecting(self) -> None:
-        """Note that the handler will be called once it has a connection."""
+        """Note that a transactional handler is waiting for a connection from the pool, and has not been called."""
         with _lock:
             self.connecting = not self._is_decided
 
     def finish_connecting(self) -> bool:
-        """Restart the timeouts now that the handler has a connection. Return False if the attempt was given up."""
+        """Restart the timeouts now that the handler has a connection. Return False if it was abandoned meanwhile."""
         with _lock:
             if self.connecting and self._is_decided:
                 return False
@@ -184,11 +175,14 @@ class Attempt:
         return outcome
 
     def interrupt(self, cause: Interruption) -> bool:
-        """Ask the handler to stop. Return False if the attempt is already concluded."""
+        """Ask the handler to stop. Return False if the outcome is already decided."""
         return self._interrupt(cause, abandon=False)
 
     def abandon(self, cause: Interruption) -> bool:
-        """Interrupt the handler and `begin_settling` the attempt without waiting for it."""
+        """Interrupt the handler and ignore its result from now on. Return False if the outcome is already decided.
+
+        After True, the caller decides the outcome, as after `begin_settling`. The handler may keep running.
+        """
         return self._interrupt(cause, abandon=True)
 
     def abandon_if_connecting(self, cause: Interruption) -> bool:
@@ -317,7 +311,7 @@ class Attempt:
 
 
 class InterruptibleThread:
-    """The current thread, in which other threads can raise an exception."""
+    """A handle on the thread that creates it, with which other threads can raise an exception in that thread."""
 
     def __init__(self) -> None:
         self.accepts_exceptions = True
@@ -337,151 +331,6 @@ class InterruptibleThread:
         with self._lock, contextlib.suppress(InterruptedError):
             while ctypes.pythonapi.PyThreadState_SetAsyncExc(self._id, ctypes.py_object(InterruptedError)):
                 pass
-
-
-class AttemptTracker:
-    """The attempts whose leases a worker holds: waiting, running, or with an unwritten outcome.
-
-    Args:
-        worker: The worker's name, as stored in ``locked_by``.
-        reporter: Is notified when an attempt finishes.
-        dispatcher: Is woken when an outcome is ready to be written.
-        resolver: Is woken when a committed outcome may release a blocked job, or needs a failure hook.
-        limited: The topics with limits. Is told when an attempt finishes, because its topic may have room again.
-    """
-
-    def __init__(
-        self,
-        worker: str,
-        reporter: EventReporter,
-        dispatcher: Wakeup,
-        resolver: Wakeup,
-        limited: LimitedTopics,
-    ) -> None:
-        self.worker = worker
-        self.reporter = reporter
-        self.outcomes = OutcomeBuffer(dispatcher)
-        self.logins = LoginHistory()
-        """Login failures on connections from the application's pool, which the attempts' transactions use."""
-        self.is_stopping = False
-        """Whether the worker's grace period has begun."""
-        self.recycling: threading.Event | None = None
-        """Setting it has the process exit once its running jobs have ended. ``None`` if handlers may not do that."""
-        self._resolver = resolver
-        self._limited = limited
-        self._lock = threading.Lock()
-        # An ordered set. It is not keyed by job ID, because a worker may hold two attempts at the same job.
-        self._attempts: dict[Attempt, None] = {}
-
-    def __len__(self) -> int:
-        return len(self._attempts)
-
-    def all(self) -> list[Attempt]:
-        """Return a snapshot of the attempts."""
-        with self._lock:
-            return list(self._attempts)
-
-    def add(self, attempts: Iterable[Attempt]) -> None:
-        """Track newly claimed attempts."""
-        with self._lock:
-            self._attempts.update(dict.fromkeys(attempts))
-
-    def remove(self, attempts: Collection[Attempt]) -> None:
-        """Stop tracking *attempts*, so that their leases are no longer renewed."""
-        with self._lock:
-            for attempt in attempts:
-                attempt.stage = Stage.FINISHED
-                self._attempts.pop(attempt, None)
-        self._limited.note_jobs_ended(attempt.handler.topic for attempt in attempts)
-
-    def wake_resolver(self) -> None:
-        """Have the resolver look for work, such as blocked jobs whose parents have ended."""
-        self._resolver.set()
-
-    def settle(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Pass the outcome of a concluded attempt to the dispatcher."""
-        attempt.outcome = attempt.add_details(outcome)
-        self.outcomes.put(attempt)
-
-    def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
-        """Settle a concluded attempt as failed. A retry waits for at least *min_delay*."""
-        claim, options = attempt.claim, attempt.handler.options
-        outcome = (
-            retry.permanent_failure(error)
-            or retry.postpone_after_switchover(claim, options, error)
-            or retry.failure(counted_attempts(claim), options, error)
-        )
-        if min_delay and outcome.delay is not None:
-            outcome = replace(outcome, delay=max(outcome.delay, min_delay))
-        self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
-
-    def release(self, attempt: Attempt, outcome: Outcome = RELEASED) -> None:
-        """Requeue an attempt whose handler has not started, unless it is already concluded."""
-        if attempt.begin_settling():
-            self.settle(attempt, outcome)
-
-    def on_lease_lost(self, attempt: Attempt) -> None:
-        """Interrupt the handler and drop the attempt without writing an outcome."""
-        if attempt.abandon(LeaseLost(f"lost the lease on {attempt.claim.topic} {attempt.claim.id}")):
-            self.mark_lost(attempt)
-
-    def mark_lost(self, attempt: Attempt) -> None:
-        """Finish a concluded attempt that no longer holds its job."""
-        self.remove([attempt])
-        self.reporter.lost(attempt.claim)
-
-    def mark_written(self, attempt: Attempt, outcome: Outcome) -> None:
-        """Finish an attempt whose outcome was committed."""
-        self.remove([attempt])
-        self.reporter.settled_all([(attempt.claim, outcome)])
-
-
-class OutcomeBuffer:
-    """A queue of attempts whose outcomes are waiting to be written. Only the dispatcher takes them out."""
-
-    def __init__(self, dispatcher: Wakeup) -> None:
-        self._dispatcher = dispatcher
-        self._ready: deque[Attempt] = deque()
-        self._delayed: list[tuple[float, Attempt]] = []
-
-    def __len__(self) -> int:
-        return len(self._ready)
-
-    def put(self, attempt: Attempt) -> None:
-        """Add an attempt and wake the dispatcher."""
-        self._ready.append(attempt)
-        self.wake_dispatcher()
-
-    def wake_dispatcher(self) -> None:
-        """Start the dispatcher's next iteration now, or right after the current one."""
-        self._dispatcher.set()
-
-    def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
-        """Retry writing the outcomes of *attempts* after *delay* seconds."""
-        due_at = time.monotonic() + delay
-        self._delayed.extend((due_at, attempt) for attempt in attempts)
-
-    def take(self, now: float) -> list[Attempt]:
-        """Remove and return the next chunk."""
-        if self._delayed:
-            self._ready.extendleft([attempt for due_at, attempt in reversed(self._delayed) if due_at <= now])
-            self._delayed = [(due_at, attempt) for due_at, attempt in self._delayed if due_at > now]
-        chunk: list[Attempt] = []
-        size = 0
-        while self._ready and len(chunk) < MAX_CHUNK_SIZE and size < _MAX_CHUNK_CHARS:
-            attempt = self._ready.popleft()
-            chunk.append(attempt)
-            size += len(outcome_of(attempt).result or "")
-        return chunk
-
-    def next_delay(self, now: float) -> float | None:
-        """Return the seconds until an outcome is due, or ``None`` if the buffer is empty."""
-        if self._ready:
-            return 0.0
-        if not self._delayed:
-            return None
-        next_due_at = min(due_at for due_at, _ in self._delayed)
-        return max(0.0, next_due_at - now)
 
 
 def outcome_of(attempt: Attempt) -> Outcome:
