@@ -23,7 +23,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.config import SETTINGS, Config, warn_about_unread_variables
 from sqlalchemy_brooq.config.fields import suggest_name
 from sqlalchemy_brooq.config.options import CallKeywords, HandlerKeywords, HandlerOptions
-from sqlalchemy_brooq.db.connection import check_out
+from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.models import Job, validate_topic

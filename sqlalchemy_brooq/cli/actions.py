@@ -23,7 +23,7 @@ from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
 from sqlalchemy_brooq.cli.jobs import build_query, filter_options, job_id_type
 from sqlalchemy_brooq.cli.options import Parsed, connect, database_options, duration_option, option_group, reason_option
-from sqlalchemy_brooq.db.connection import Transactions
+from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.models.attribution import Attribution

@@ -15,7 +15,6 @@ from sqlalchemy import Connection, Executable
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import Rows
 from sqlalchemy_brooq.db.errors import (
     LOCK_NOT_AVAILABLE,
     format_error,
@@ -32,6 +31,7 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.batches import requeue_for_next_batch
 from sqlalchemy_brooq.db.sql.common import configure_transaction, set_lock_timeout
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.states import Event, JobState, Progress
@@ -52,14 +52,12 @@ SETTLE: Final = claim_sql.settle()
 SETTLE_DONE: Final = claim_sql.settle(only_done=True)
 SETTLE_AND_HOLD: Final = claim_sql.settle_and_hold()
 MARK_DONE: Final = claim_sql.mark_done()
-MARK_DONE_IF_MARKED: Final = claim_sql.mark_done(if_marked=True)
 REQUEUE_FOR_NEXT_BATCH: Final = requeue_for_next_batch()
 SETTLE_STATEMENTS: Final = (
     SETTLE,
     SETTLE_DONE,
     SETTLE_AND_HOLD,
     MARK_DONE,
-    MARK_DONE_IF_MARKED,
     REQUEUE_FOR_NEXT_BATCH,
 )
 CLAIM: Final = claim_sql.claim()
@@ -540,9 +538,9 @@ def to_cursor(available_at: datetime, job_id: UUID) -> Cursor:
     return (available_at, job_id) if available_at.year > 1 else START
 
 
-def mark_done(connection: Connection, claim: Claim, *, if_marked: bool) -> bool:
+def mark_done(connection: Connection, claim: Claim) -> bool:
     """Try to write `SUCCESS` in the open transaction, with a cheaper statement than that of `settle_one`."""
-    return bool(connection.execute(MARK_DONE_IF_MARKED if if_marked else MARK_DONE, _fence(claim)).rowcount)
+    return bool(connection.execute(MARK_DONE, _fence(claim)).rowcount)
 
 
 def settle_one(connection: Connection, claim: Claim, outcome: Outcome) -> tuple[bool, bool]:

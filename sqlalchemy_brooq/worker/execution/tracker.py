@@ -11,7 +11,7 @@ from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.claim import counted_attempts
-from sqlalchemy_brooq.db.connection import LoginHistory
+from sqlalchemy_brooq.db.connecting import LoginHistory
 from sqlalchemy_brooq.errors import LeaseLost
 from sqlalchemy_brooq.models.outcomes import RELEASED, Outcome
 from sqlalchemy_brooq.telemetry.logs import format_traceback

@@ -12,18 +12,18 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
-from sqlalchemy.exc import DBAPIError, PendingRollbackError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import instance_state
 
 from sqlalchemy_brooq.claim import Claim, claim_state
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT, SocketHandle
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.db.errors import (
     LOCK_ERRORS,
     is_row_rejected,
     sqlstate,
 )
+from sqlalchemy_brooq.db.sockets import SocketHandle
 from sqlalchemy_brooq.db.sql.catalog import is_blocking_lock_holder
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.errors import BrooqError, TransactionMisused, mark_misuse
@@ -52,8 +52,9 @@ class LockConflict(BrooqError, RuntimeError):  # noqa: N818
 class AttemptTransaction:
     """The transaction in which one attempt is settled.
 
-    Exceptions raised before the attempt is concluded propagate, and the `Runner` settles the attempt. After a later
-    exception, this class fails the attempt itself. The exception then propagates only for the middleware and the log.
+    An exception before `Attempt.begin_settling` propagates, and the `Runner` settles the attempt. After that call, the
+    `Runner` can no longer do so, and this class fails the attempt itself. The exception then propagates only for the
+    middleware and the log.
 
     Args:
         tracker: Is told whether the outcome was committed.
@@ -87,22 +88,20 @@ class AttemptTransaction:
                 else:
                     self._begin()
                 for callback in claim_state(self._claim).drain_callbacks():
-                    with self._guarded.guard(), ExitIfForked():
+                    with ExitIfForked():
                         _invoke_callback(callback, session)
+                    self._guarded.check()
                 self._flush()
                 if final := self._begin_settling(outcome):
                     while not self._try_commit(final):
                         time.sleep(store.LOCKED_RETRY_DELAY)
-            except Exception:
-                self._check_after_error()
-                raise
             finally:
                 self._close()
 
     async def run_async(
         self, session: AsyncSession, outcome: Outcome | Callable[[AsyncSession], Awaitable[Outcome]]
     ) -> None:
-        """Run the steps of `run_sync` without blocking the event loop."""
+        """Run the transaction and close *session*, like `run_sync` but without blocking the event loop."""
         with self._settling(session.sync_session):
             try:
                 if callable(outcome):
@@ -112,29 +111,28 @@ class AttemptTransaction:
                 else:
                     await _run_shielded(session, self._begin)
                 for callback in claim_state(self._claim).drain_callbacks():
-                    with self._guarded.guard(), ExitIfForked():
+                    with ExitIfForked():
                         await _invoke_callback(callback, session, is_async=True)
+                    self._guarded.check()
                 await _run_shielded(session, self._flush)
                 if final := self._begin_settling(outcome):
                     while not await _run_shielded(session, self._try_commit, final):  # noqa: ASYNC110
                         await asyncio.sleep(store.LOCKED_RETRY_DELAY)
-            except Exception:
-                await _run_shielded(session, self._check_after_error)
-                raise
             finally:
                 await _run_shielded(session, self._close)
 
     @contextlib.contextmanager
     def _calling_handler(self) -> Iterator[AttemptBatch]:
+        """Offer `Claim.next_batch` to the handler in the block, and then check that its transaction is intact."""
         state = claim_state(self._claim)
         state.batch = self._batch = AttemptBatch(self._claim, self._guarded.session, self._guarded.connection)
+        self._in_handler = True
         try:
-            with self._guarded.guard():
-                self._in_handler = True
-                yield self._batch
-                self._in_handler = False  # not reached if the handler raises
+            yield self._batch
         finally:
             state.batch = None
+        self._in_handler = False  # not reached if the handler raises
+        self._guarded.check()
 
     @contextlib.contextmanager
     def _settling(self, session: Session) -> Iterator[None]:
@@ -151,7 +149,7 @@ class AttemptTransaction:
                 # If the commit succeeded and only its response was lost, the fence rejects this second outcome.
                 self._tracker.fail(attempt, error)
                 raise
-        if self._outcome is None:  # the watchdog or the heartbeat concluded the attempt first
+        if self._outcome is None:  # the watchdog or the heartbeat has abandoned the handler
             return
         if self._committed:
             self._tracker.mark_written(attempt, self._outcome)
@@ -168,44 +166,30 @@ class AttemptTransaction:
 
     def _begin(self) -> None:
         with self._tracker.logins.recording():
-            self._guarded.begin(self._watch_ping)
+            self._guarded.begin(self._ping_timeout)
         self._attempt.lend_connection(self._guarded)
 
     def _begin_for_handler(self) -> None:
         self._attempt.start_connecting()
         self._begin()
         if not self._attempt.finish_connecting():
-            self._claim.check()  # raises the reason why the attempt was given up
+            self._claim.check()  # raises the reason why the attempt was abandoned
 
     @contextlib.contextmanager
-    def _watch_ping(self, socket: SocketHandle) -> Iterator[None]:
-        # If the ping takes longer than CONNECT_TIMEOUT, opening a new connection is quicker than waiting.
+    def _ping_timeout(self, socket: SocketHandle) -> Iterator[None]:
+        """Have the watchdog abort a ping after `CONNECT_TIMEOUT`. A new connection is then quicker than waiting."""
         self._attempt.watch_connection(socket, max_wait=CONNECT_TIMEOUT)
         try:
             yield
         finally:
             self._attempt.forget_connection()
 
-    def _check_after_error(self) -> None:
-        """Raise `TransactionMisused` if the application ended the transaction before it failed.
-
-        The original error alone would suggest that the writes were rolled back.
-        """
-        self._attempt.watch_connection(self._guarded)
-        with contextlib.suppress(DBAPIError, PendingRollbackError):  # a failed savepoint causes the latter
-            self._guarded.check_not_ended()
-
     def _flush(self) -> None:
         """Write everything except the outcome, so that the commit has nothing left to flush."""
-        # The worker's own statement must return within a lease. The writes below are the handler's, so the handler's
-        # timeouts apply to them.
-        self._attempt.watch_connection(self._guarded)
-        self._guarded.before_statement()
-        self._attempt.lend_connection(self._guarded)
         session = self._guarded.session
         jobs = _chained_jobs(self._claim)
         if jobs:
-            session.flush()  # separately, because its errors are the handler's own
+            session.flush()  # outside the next block, which would blame the handler's SQL errors on its settings
             with explain_changed_settings(self._claim):
                 if any(map(conflict_key, jobs)):
                     self._enqueue_keyed(jobs)
@@ -214,6 +198,7 @@ class AttemptTransaction:
         while (savepoint := session.get_nested_transaction()) is not None:
             savepoint.commit()  # left open by the handler
         session.flush()
+        self._guarded.check()  # a flush runs the application's listeners
         self._guarded.check_other_binds()
 
     def _enqueue_keyed(self, jobs: Sequence[Job]) -> None:
@@ -236,20 +221,22 @@ class AttemptTransaction:
                     raise
 
     def _begin_settling(self, outcome: Outcome) -> Outcome | None:
+        """Return the outcome to write, or ``None`` if the handler was abandoned and its attempt has another outcome."""
         self._attempt.watch_connection(self._guarded)
         if self._attempt.begin_settling():
             self._outcome = self._attempt.add_details(outcome)
         return self._outcome
 
     def _try_commit(self, outcome: Outcome) -> bool:
-        """Write *outcome* and commit, unless the lease is lost. Return False if a locked row needs another try."""
+        """Write *outcome* and commit, unless the lease is lost.
+
+        Return False if another transaction has locked the job's row, so that the caller has to try again.
+        """
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
         with explain_changed_settings(claim):
-            # The statement for a plain success also checks the transaction's mark, which saves a round trip.
-            if outcome is SUCCESS and store.mark_done(connection, claim, if_marked=self._guarded.is_marked):
+            if outcome is SUCCESS and store.mark_done(connection, claim):
                 written, wakes_resolver = True, False
             else:
-                self._guarded.check_not_ended()
                 written, wakes_resolver = self._write(outcome)
             if written and self._batch is not None:
                 self._batch.save()
@@ -268,11 +255,14 @@ class AttemptTransaction:
         # PostgreSQL cannot detect this deadlock, because we poll instead of waiting for the lock.
         if connection.scalar(is_blocking_lock_holder(), {"job_id": claim.id}):
             raise LockConflict(f"job {claim.id} is locked by a transaction that is waiting for the handler's writes")
-        attempt.watch_connection(self._guarded)  # the server has responded
+        attempt.watch_connection(self._guarded)  # restarts the deadline, because the server has responded
         return False
 
     def _write(self, outcome: Outcome) -> tuple[bool, bool]:
-        """Call `store.settle_one`. If the database rejects the progress or the result, try again without it."""
+        """Write *outcome*, and return whether the fence has matched and whether the resolver has work.
+
+        If the database rejects the outcome's progress or result, write the outcome without that value.
+        """
         connection = self._guarded.connection
         if (simpler := outcome.simplified()) is None:
             return store.settle_one(connection, self._claim, outcome)

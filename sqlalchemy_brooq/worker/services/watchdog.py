@@ -9,7 +9,7 @@ from typing import Final
 from sqlalchemy_brooq.claim import counted_attempts
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.config.fields import format_timeout
-from sqlalchemy_brooq.db.connection import CONNECT_TIMEOUT
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
 from sqlalchemy_brooq.errors import AttemptTimeout, LifecycleError, MaxExecutionExceeded
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.util.durations import format_duration
