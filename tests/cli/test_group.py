@@ -15,7 +15,6 @@ from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.runtime.group import HEALTH_CHECK_INTERVAL
 from tests.support.commands import RunningWorker, brooq_worker, http_get, render_url
-from tests.support.doc_pages import blocks
 from tests.support.local_postgres import LocalPostgres
 from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
 from tests.support.processes import ROOT
@@ -52,7 +51,7 @@ def test_sharded_session_on_two_servers(
     eu, us = engine, create_engine(postgres_server.url(), poolclass=NullPool)
     monkeypatch.setenv("EU_URL", render_url(eu.url))
     monkeypatch.setenv("US_URL", render_url(us.url))
-    (tmp_path / "shop.py").write_text(next(iter(blocks(ROOT / "docs/how-to/scaling.md"))).text)
+    (tmp_path / "shop.py").write_text((ROOT / "docs/examples/shards.py").read_text())
     shop = runpy.run_path(str(tmp_path / "shop.py"))
     shop["engines"].update(eu=eu, us=us)
     for region, shard in shop["engines"].items():

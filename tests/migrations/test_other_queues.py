@@ -1,4 +1,4 @@
-"""The documented SQL that moves waiting jobs from other queues into the job table."""
+"""The documented SQL that moves waiting jobs from Procrastinate into the job table."""
 
 from __future__ import annotations
 
@@ -30,30 +30,10 @@ PROCRASTINATE = """
         ('send_email', 'succeeded', '{"order": 4}', 0, NULL),
         ('another', 'todo', '{"order": 5}', 0, NULL);
 """
-BEANQUEUE = """
-    CREATE TYPE taskstate AS ENUM ('PENDING', 'PROCESSING', 'DONE', 'FAILED');
-    CREATE TABLE bq_tasks (
-        id uuid PRIMARY KEY DEFAULT gen_random_uuid(), state taskstate NOT NULL DEFAULT 'PENDING',
-        channel varchar NOT NULL DEFAULT 'images', module varchar NOT NULL DEFAULT 'shop.processors',
-        func_name varchar NOT NULL, kwargs jsonb, result jsonb, created_at timestamptz NOT NULL DEFAULT now(),
-        scheduled_at timestamptz);
-    INSERT INTO bq_tasks (func_name, state, kwargs, scheduled_at) VALUES
-        ('resize', 'PENDING', '{"order": 1}', NULL),
-        ('resize', 'PENDING', '{"order": 2}', now() + interval '1 day'),
-        ('resize', 'PROCESSING', '{"order": 3}', NULL),
-        ('resize', 'DONE', '{"order": 4}', NULL),
-        ('another', 'PENDING', '{"order": 5}', NULL);
-"""
-QUEUES = {
-    "procrastinate": (PROCRASTINATE, "procrastinate_jobs", "status = 'todo'", "args", "status = 'doing'"),
-    "beanqueue": (BEANQUEUE, "bq_tasks", "state = 'PENDING'", "kwargs", "state = 'PROCESSING'"),
-}
-
-each_queue = pytest.mark.parametrize("name", QUEUES)
 
 
-def documented_sql(name: str) -> str:
-    page = ROOT / f"docs/how-to/from-{name}.md"
+def documented_sql() -> str:
+    page = ROOT / "docs/how-to/from-other-queues.md"
     (statement,) = [block.text for block in blocks(page) if block.language == "sql"]
     return statement
 
@@ -66,34 +46,30 @@ def rows(engine: Engine, query: str) -> list[Any]:
         return [tuple(row) for row in connection.execute(text(query))]
 
 
-@each_queue
-def test_only_waiting_jobs_are_moved_once(engine: Engine, name: str) -> None:
-    setup, table, is_waiting, arguments, _ = QUEUES[name]
+def test_only_waiting_jobs_are_moved_once(engine: Engine) -> None:
     with engine.begin() as connection:
-        connection.exec_driver_sql(setup)
+        connection.exec_driver_sql(PROCRASTINATE)
 
     for _ in range(2):
         with engine.begin() as connection:
-            connection.exec_driver_sql(documented_sql(name))
+            connection.exec_driver_sql(documented_sql())
 
     moved = "SELECT payload ->> 'order', available_at > now() + interval '1 hour', state FROM job ORDER BY 1"
     assert rows(engine, moved) == [("1", False, "pending"), ("2", True, "pending")]
-    assert rows(engine, f"SELECT {arguments} ->> 'order' FROM {table} WHERE {is_waiting}") == [("5",)]
+    assert rows(engine, "SELECT args ->> 'order' FROM procrastinate_jobs WHERE status = 'todo'") == [("5",)]
 
 
-@each_queue
-def test_concurrently_claimed_job_is_not_moved(engine: Engine, name: str) -> None:
-    setup, table, is_waiting, arguments, set_running = QUEUES[name]
+def test_concurrently_claimed_job_is_not_moved(engine: Engine) -> None:
     with engine.begin() as connection:
-        connection.exec_driver_sql(setup)
+        connection.exec_driver_sql(PROCRASTINATE)
 
     def move() -> None:
         with engine.begin() as connection:
-            connection.exec_driver_sql(documented_sql(name))
+            connection.exec_driver_sql(documented_sql())
 
     thread = threading.Thread(target=move)
     with engine.begin() as worker:
-        taken = f"UPDATE {table} SET {set_running} WHERE {is_waiting} AND {arguments} ->> 'order' = '1'"
+        taken = "UPDATE procrastinate_jobs SET status = 'doing' WHERE status = 'todo' AND args ->> 'order' = '1'"
         assert worker.exec_driver_sql(taken).rowcount == 1
         thread.start()
         eventually(lambda: rows(engine, LOCK_WAITERS) or not thread.is_alive())
