@@ -16,7 +16,7 @@ from sqlalchemy_brooq.admin.details import Reason
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
-from sqlalchemy_brooq.config import KEY_LIMITS
+from sqlalchemy_brooq.config.options import KEY_LIMITS
 from sqlalchemy_brooq.db.connection import Transactions
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -83,7 +83,7 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
     elif not is_stopped and fetch(stats_sql.ready_age(topic)):
         reasons += _explain_limits(limits.effective, workers, leases)
     if gone := [holder for holder in leases if holder.is_gone]:
-        job_id = next((row.id for row in fetch(stats_sql.abandoned_job(topic))), None)
+        job_id = next((row.id for row in fetch(stats_sql.job_of_gone_worker(topic))), None)
         reasons.append(Reason("worker_gone", _describe_gone(gone, limits.effective), job_id))
     return TopicStatus(limits, holds, reasons)
 
@@ -104,7 +104,7 @@ def _explain_holds(holds: TopicHolds) -> Iterator[Reason]:
 
 
 def _explain_limits(limits: dict[str, Any], workers: Sequence[Any], leases: Sequence[Any]) -> Iterator[Reason]:
-    """Yield what holds back the ready jobs of a topic that has *workers*."""
+    """Yield the reasons why a topic's ready jobs wait although it has *workers*: limits, or no free slot."""
     by_worker = {holder.worker: holder.leases for holder in leases}
     processing = sum(by_worker.values())
     if (limit := limits.get("global_concurrency")) and processing >= limit:

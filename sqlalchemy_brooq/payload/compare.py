@@ -17,11 +17,11 @@ from types import NoneType
 from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
 
 REDACTED_KEY: Final = "[…]"
-"""Stands for the key of a mapping in a path, because keys are data."""
+"""Replaces the key of a mapping in the path of an error message, because keys are data and may be secret."""
 JSON_SCALARS: Final = frozenset({str, int, float, bool, NoneType})
 
 JsonForms = Callable[[Any], Iterable[Any]]
-"""Returns the JSON values that may arrive instead of a value."""
+"""A function that returns the JSON forms of a value, such as the string for a ``UUID``."""
 
 _Parts = list[tuple[str, Any, Any]]
 _SEQUENCES: Final = (list, tuple, deque)
@@ -106,17 +106,20 @@ class ModelField(NamedTuple):
 
 
 def find_unset(value: Any) -> list[ModelField]:
-    """Return the fields that are unset in any model in *value*, and that validation would restore from a default."""
-    found = (ModelField(type(model), name) for model, name in _iter_unset(value) if _has_default(model, name))
+    """Return the fields of the pydantic models in *value* that are unset and would get the same default again."""
+    found = (ModelField(type(model), name) for model, name in _iter_unset(value) if _is_at_stable_default(model, name))
     return list(dict.fromkeys(found))
 
 
 def mark_as_set(value: Any, omit: Collection[ModelField]) -> Any:
-    """Return *value*, or a copy, from which pydantic's ``exclude_unset`` leaves out only the defaults of *omit*."""
+    """Prepare *value* so that pydantic's ``exclude_unset`` leaves out only the fields *omit*.
+
+    All other unset fields are marked as set, in a deep copy. If there are none, *value* itself is returned.
+    """
 
     def find_needed(root: Any) -> Iterator[tuple[Any, str]]:
         for model, name in _iter_unset(root):
-            if (type(model), name) not in omit or not _has_default(model, name):
+            if (type(model), name) not in omit or not _is_at_stable_default(model, name):
                 yield model, name
 
     if not any(find_needed(value)):
@@ -135,19 +138,19 @@ def _iter_unset(value: Any) -> Iterator[tuple[Any, str]]:
         yield from ((model, name) for name in type(model).model_fields if name not in is_set)
 
 
-def _has_default(model: Any, name: str) -> bool:
+def _is_at_stable_default(model: Any, name: str) -> bool:
     """Return whether the field *name* is unset, and would get the same value in another process."""
     field = type(model).model_fields.get(name)
     if field is None or name in model.model_fields_set:
         return False
     if get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1:
-        return False  # it tells the members of a union apart
+        return False  # it may be the discriminator of a union
     value = vars(model).get(name, _MISSING)
     if field.default_factory is None:
         return is_equal(field.default, value)  # an unset list may have been changed in place
     # A factory may read the clock or the current request, so calling it again here would prove nothing.
     if field.default_factory is type(value) and _is_base_model(value):
-        return all(_has_default(value, nested) for nested, _ in get_members(value))
+        return all(_is_at_stable_default(value, nested) for nested, _ in get_members(value))
     return isinstance(value, (*_SEQUENCES, dict, AbstractSet)) and not value
 
 
@@ -185,7 +188,10 @@ def find_change(original: Any, copy: Any, json_forms: JsonForms) -> Change | Non
 
 
 def _pair_parts(original: Any, copy: Any, json_forms: JsonForms) -> _Parts | None:
-    """Return the parts of two values that remain to be compared, each with its path, or ``None`` if they differ."""
+    """Compare the top level of two values, and return their children as (path, original, copy) for further comparison.
+
+    Return ``None`` if the values already differ at this level, for example in their length or their keys.
+    """
     if isinstance(original, _SEQUENCES) and isinstance(copy, _SEQUENCES) and len(original) == len(copy):
         return [(f"[{index}]", *items) for index, items in enumerate(zip(original, copy, strict=True))]
     if isinstance(original, Mapping) and isinstance(copy, Mapping):
@@ -214,7 +220,10 @@ def _pair_attributes(original: Any, copy: Any) -> _Parts | None:
 
 
 def _match_keys(original: Collection[Any], copy: Collection[Any], json_forms: JsonForms) -> list[Any] | None:
-    """Return the key of *copy* for each key of *original*, or ``None`` unless they correspond one to one."""
+    """Return the matching key of *copy* for each key of *original*, or ``None`` unless they match one to one.
+
+    A key matches itself or its JSON form, such as the string for a ``UUID``.
+    """
     keys = []
     for key in original:
         forms = [key] if key in copy else [form for form in json_forms(key) if type(form) in JSON_SCALARS]

@@ -15,7 +15,8 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim
-from sqlalchemy_brooq.config import SCHEDULE_OPTIONS, Config, HandlerOptions
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import SCHEDULE_OPTIONS, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, RegistrationError
 from sqlalchemy_brooq.models.topics import HasTopic
 from sqlalchemy_brooq.payload import ReturnType, is_payload_type
@@ -235,7 +236,7 @@ def _check_handler(function: Callable[..., Any], *, transactional: bool) -> None
 
 
 def check_callable(function: Callable[..., Any]) -> None:
-    """Raise `TypeError` unless calling *function* runs it."""
+    """Raise `TypeError` if *function* is not callable, or is a generator function, whose body a call does not run."""
     if not callable(function):
         raise TypeError(f"{function!r} is not a function")
     if is_generator(function):
