@@ -17,7 +17,10 @@ from sqlalchemy_brooq.states import BLOCKED, UNFINISHED, UNSUCCESSFUL
 
 MAX_JOBS: Final = 5_000
 MAX_RELATIVES: Final = 2_000
-"""How many parents, and how many children, of one job are read. It leaves room for the jobs after a huge fan-out."""
+"""How many parents, and how many children, of one job are read.
+
+It is below `MAX_JOBS`, so that one huge fan-out does not crowd out the jobs that follow it.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +47,7 @@ class Member:
 
 
 class Workflow:
-    """The members of a workflow, and which of them hold up the others.
+    """The jobs of a workflow, and which of them keep other jobs from running.
 
     Attributes:
         jobs: The members by ID.
@@ -58,11 +61,11 @@ class Workflow:
         self.is_partial = is_partial
         self.replayed = {job.replays for job in self.jobs.values() if job.replays}
         self.blocking = {
-            parent.id for job in self.jobs.values() for parent in self._obstacles(job) if not _is_held_up(parent)
+            parent.id for job in self.jobs.values() for parent in self._obstacles(job) if not _waits_for_parent(parent)
         }
 
     def find_blocker(self, job_id: UUID) -> Member | None:
-        """Return the nearest blocking job among the ancestors that hold up a job."""
+        """Return the nearest ancestor that keeps a job from running and does not wait for a parent itself, if any."""
         queue, seen = [self.jobs[job_id]], {job_id}
         for job in queue:
             for parent in self._obstacles(job):
@@ -75,7 +78,7 @@ class Workflow:
 
     def _obstacles(self, job: Member) -> Iterator[Member]:
         """Yield the parents that have to finish, or to be replayed, before *job* can run."""
-        if not _is_held_up(job) or job.id in self.replayed:
+        if not _waits_for_parent(job) or job.id in self.replayed:
             return
         optional = set(job.optional_parents)
         for parent in filter(None, map(self.jobs.get, job.parents)):
@@ -93,5 +96,5 @@ def get_workflow(transactions: Transactions, job_id: UUID, *, timeout: timedelta
     return Workflow(members, is_partial=len(members) >= MAX_JOBS or most_relatives >= MAX_RELATIVES)
 
 
-def _is_held_up(job: Member) -> bool:
+def _waits_for_parent(job: Member) -> bool:
     return job.is_blocked or job.has_failed_parent

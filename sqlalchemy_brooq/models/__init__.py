@@ -23,13 +23,11 @@ from sqlalchemy_brooq.models.job import (
     CONFLICT_COLUMNS,
     DEBOUNCING,
     DEFAULT_MAX_DELAY_FACTOR,
-    ID_DEFAULT,
     JOB,
     KEY_COLUMNS,
     LAST_TOPIC,
     MAPPER,
     OPTION_COLUMNS,
-    PROTECTED_COLUMNS,
     REVISION,
     STORAGE_PARAMETERS,
     TABLE_COMMENT,
@@ -48,7 +46,6 @@ from sqlalchemy_brooq.models.job import (
     validate_keys,
     without_enqueue_hooks,
 )
-from sqlalchemy_brooq.models.job import _Headers as _Headers  # pickles of version 0.2.0 refer to it here
 from sqlalchemy_brooq.models.tables import DEPENDENCY, HOLD, KEY, LIMIT, MESSAGE, OVERRIDE, PAUSE, STEP, WAIT, WORKERS
 from sqlalchemy_brooq.models.validation import (
     UNSTORABLE_CHARACTER,
@@ -69,7 +66,6 @@ __all__ = [
     "DEFAULT_MAX_DELAY_FACTOR",
     "DEPENDENCY",
     "HOLD",
-    "ID_DEFAULT",
     "JOB",
     "KEY",
     "KEY_COLUMNS",
@@ -80,7 +76,6 @@ __all__ = [
     "OPTION_COLUMNS",
     "OVERRIDE",
     "PAUSE",
-    "PROTECTED_COLUMNS",
     "REVISION",
     "STEP",
     "STORAGE_PARAMETERS",

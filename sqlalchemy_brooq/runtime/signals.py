@@ -22,7 +22,8 @@ class StopSignals:
     Args:
         once: Count any number of signals as one, so that only `force_stop` counts as a second. A supervised worker
             needs this: systemd signals both processes, and the supervisor then signals the worker again.
-        exiting: The process exits after the block. If it was signaled, a repeat must not kill it on the way.
+        exiting: Whether the process exits after the block. If it was signaled, further signals are then ignored, so
+            that a repeated signal does not kill it during its exit.
 
     Raises:
         LifecycleError: The context is entered outside the main thread.
@@ -60,12 +61,11 @@ class StopSignals:
         for sock in sockets:
             sock.close()
 
-    def wait(self, timeout: float) -> bool:
-        """Wait up to *timeout* seconds for a signal, and return whether any has been received so far."""
+    def wait(self, timeout: float) -> None:
+        """Wait up to *timeout* seconds for a signal."""
         self._sockets[0].settimeout(timeout)  # select() would reject a descriptor above 1023
         with contextlib.suppress(TimeoutError, BlockingIOError):
             self._sockets[0].recv(64)
-        return self.count > 0
 
     def stop(self) -> None:
         """Act as if a first signal had been received. May be called from any thread."""

@@ -10,7 +10,9 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NoReturn
 
 from sqlalchemy_brooq.claim import Claim, claim_state, counted_attempts, running_claim
-from sqlalchemy_brooq.config import Config, HandlerOptions, find_unknown
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.fields import find_unknown
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.errors import LifecycleError, Shutdown, StepFailed, Suspended
 from sqlalchemy_brooq.models import Job, parse_job_id, validate_headers, validate_priority, validate_topic
 from sqlalchemy_brooq.states import PREDECESSORS, Lease, Parent
@@ -95,7 +97,10 @@ def _create_claim(given: dict[str, Any]) -> Claim:
 
 
 def _fill_in_attempts(values: dict[str, Any], given: dict[str, Any]) -> None:
-    """Choose the numbers that were not *given* so that they agree with those that were."""
+    """Derive ``attempt`` or ``max_attempts`` from the *given* attributes.
+
+    For example, ``is_last_attempt=True`` alone makes ``attempt`` equal to ``max_attempts``.
+    """
     if "attempt" not in given:
         values["attempt"] = values["requeues"] + (values["max_attempts"] if values["is_last_attempt"] else 1)
     elif "is_last_attempt" in given and "max_attempts" not in given:
@@ -118,7 +123,7 @@ def _reject(method: str) -> NoReturn:
 
 
 class _FakeClaim(Claim):
-    """Rejects the work that would follow the attempt, because nothing would do it."""
+    """A claim whose ``chain``, ``on_success`` and ``next_batch`` raise, because no worker would act on them."""
 
     def chain(self, *jobs: Job) -> None:  # noqa: ARG002
         _reject("chain")

@@ -12,8 +12,9 @@ from sqlalchemy_brooq.db.connection import MAX_RECONNECT_DELAY
 from sqlalchemy_brooq.db.sql.leases import ISOLATED_REQUEUES
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import JobState
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, AttemptTracker, Handler, Stage, lock_order
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import ChunkSize, Service
 from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 
@@ -73,7 +74,7 @@ class Heartbeat(Service):
         return skipped
 
     def _check_leases(self, attempts: list[Attempt]) -> bool:
-        """Interrupt the attempts whose lease is lost, and return whether any lease is still held."""
+        """Interrupt the attempts whose lease is lost, and return whether any of the jobs is still owned."""
         owned = self._store.still_owned([attempt.claim for attempt in attempts])
         for attempt, is_owned in zip(attempts, owned, strict=True):
             # Leave settling attempts to the dispatcher: their outcome may just have been written.
@@ -171,7 +172,8 @@ class Reaper(Service):
     def recover(self) -> None:
         """Delay the next chunk and make it smaller.
 
-        The iteration may have failed because of an outage, which the other workers probably had too, or a slow chunk.
+        The delay is for an outage, after which the other workers need time to write their outcomes before their expired
+        leases are reaped. The smaller size is for a chunk that has timed out.
         """
         self._had_outage = True
         self._chunk_size.reduce()
