@@ -267,7 +267,7 @@ def _shutdown_problems(report: StopReport) -> Iterator[str]:
     if report.hung:
         yield f"all slots ({report.hung}) were occupied by hung handlers: cancel their jobs, and restart the worker"
     if report.abandoned:
-        yield f"{pluralize(report.abandoned, 'handler')} did not stop: unfinished jobs will run again"
+        yield f"{pluralize(report.abandoned, 'handler')} did not stop: see the log for the jobs and their outcomes"
     if report.unwritten:
         consequence = "unfinished jobs will run again, at the latest when their leases expire"
         yield f"{pluralize(report.unwritten, 'outcome')} could not be written: {consequence}"

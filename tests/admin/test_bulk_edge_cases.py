@@ -139,7 +139,7 @@ def test_bulk_actions_use_read_committed(engine: Engine) -> None:
 
     assert select_jobs(transactions_on(serializable), DEAD).counts == {"dead": 3}
     assert replay(serializable, ids).changed == 3
-    assert cancel(serializable, ids).already == 3
+    assert cancel(serializable, ids).changed == 3
     assert levels == {"READ COMMITTED"}
 
 

@@ -99,7 +99,7 @@ def test_recycling_waits_for_jobs_but_not_for_databases(engine: Engine, tenant: 
     with RunningWorker("shop:down", "shop:rejected", "shop:both", "--max-jobs=2", cwd=tmp_path) as worker:
         eventually((tmp_path / str(nap)).exists)
         add_jobs(engine, *(Job("where", {}) for _ in range(3)))
-        eventually(lambda: "its process is being replaced" in worker.err)
+        eventually(lambda: "its process has to be replaced" in worker.err)
         assert "is stopping" not in worker.err
         (tmp_path / "woken").touch()
 

@@ -56,8 +56,8 @@ CONFIG: Final = brooq.Config(
 class SteppedExecutor(Executor):
     """An executor without threads. A handler runs when `step` is called."""
 
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
         self.submitted: list[Attempt] = []
 
     def submit(self, attempts: Sequence[Attempt]) -> None:
