@@ -89,6 +89,10 @@ ASYNCPG_ARGUMENT: Final = re.compile(r"(invalid input for query argument \$\d+).
 """Matches asyncpg's error for a value that it cannot encode. Both the message and its cause quote the value."""
 
 
+class ConnectionClosedError(RuntimeError):
+    """A stopping worker has closed its private connection before or during the call."""
+
+
 @contextmanager
 def standard_errors(dialect: Dialect) -> Iterator[None]:
     """Re-raise the block's database errors as ``DBAPIError``, even if a ``handle_error`` listener has replaced them."""

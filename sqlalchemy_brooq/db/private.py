@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from sqlalchemy import Connection, Engine, Executable, PoolProxiedConnection, event, func, select
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import DBAPIError, OperationalError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT, LoginHistory, limit_connect
-from sqlalchemy_brooq.db.errors import is_row_rejected, standard_errors
+from sqlalchemy_brooq.db.errors import ConnectionClosedError, is_row_rejected, standard_errors
 from sqlalchemy_brooq.db.settings import CHECKS_CLIENT, adapt_to_pooler, configure_session, end_with_client
 from sqlalchemy_brooq.db.sockets import SocketHandle
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
@@ -227,6 +227,8 @@ class PrivateConnection:
         except BaseException as error:
             if self._connection is None or not is_row_rejected(error):  # a rejected row leaves the connection usable
                 self._disconnect()
+            if self._closed and isinstance(error, DBAPIError):
+                raise ConnectionClosedError("the connection was closed during a statement") from error
             raise
         finally:
             with self._state_lock:
@@ -237,7 +239,7 @@ class PrivateConnection:
     def _connect(self) -> Connection:
         """Connect, and use autocommit mode if the connection is direct and defaults to READ COMMITTED."""
         if self._closed:
-            raise RuntimeError("the connection is closed")
+            raise ConnectionClosedError("the connection is closed")
         pooled = self._check_out()
         try:
             connection = wrap_connection(self._engine, pooled)
@@ -248,7 +250,7 @@ class PrivateConnection:
             self._connection, self._driver = connection, pooled.driver_connection
             self._socket = SocketHandle(self._driver)
         if self._closed:
-            raise RuntimeError("the connection was closed while connecting")
+            raise ConnectionClosedError("the connection was closed while connecting")
         configure_session(self._driver)
         self.is_direct = adapt_to_pooler(self._driver, pooled)
         connection = connection.execution_options(isolation_level=READ_COMMITTED)

@@ -15,7 +15,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Dialect, TwoPhaseTransaction, event
 
-from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, format_error, sqlstate
+from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, ConnectionClosedError, format_error, sqlstate
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql.enqueue import job_table_oid, notify
 from sqlalchemy_brooq.db.transactions import Transactions, is_autocommit, single_statement
@@ -144,7 +144,8 @@ def _notifications(connection: Connection, changes: JobChanges, *, throttle: boo
 
 def _send(transactions: Transactions, notifications: list[dict[str, Any]], dialect: Dialect) -> None:
     for parameters in notifications:
-        with _ignore_failure(dialect), transactions() as connection:
+        # A worker that stops does not wait for the notifications of its services. The other workers poll.
+        with _ignore_failure(dialect), suppress(ConnectionClosedError), transactions() as connection:
             connection.execute(notify(limit_wait=True), parameters)
 
 

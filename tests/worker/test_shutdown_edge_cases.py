@@ -6,11 +6,13 @@ import asyncio
 import logging
 import signal
 import threading
+from typing import Any
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.worker.claiming import planner
 from tests.support.handlers import BlockingHandler
 from tests.support.programs import await_line, program
@@ -240,3 +242,33 @@ def test_interrupted_handler_that_returns_succeeds(engine: Engine, make_queue: M
     queue.stop()
 
     assert job_row(engine, job_id)["state"] == "done"
+
+
+@pytest.mark.parametrize("moment", ["before", "during"])
+def test_notification_that_the_shutdown_cuts_off_is_not_a_warning(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, request: Any, moment: str
+) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: 1 / 0, max_attempts=1)
+    add_jobs(engine, brooq.Job("t", on_failure="report"))
+    is_notifying = threading.Event()
+
+    def wait_for_close(*_: object) -> None:
+        if threading.current_thread().name == "brooq-resolver":
+            connections = list(queue._state.worker._connections)
+            is_notifying.set()
+            eventually(lambda: all(connection._closed for connection in connections))
+
+    def before_statement(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if "pg_notify" in statement:
+            wait_for_close()
+
+    if moment == "before":
+        request.addfinalizer(notify.subscribe(wait_for_close))
+    else:
+        event.listen(engine, "before_cursor_execute", before_statement)
+        request.addfinalizer(lambda: event.remove(engine, "before_cursor_execute", before_statement))
+    with queue:
+        assert is_notifying.wait(WAIT_TIMEOUT)
+
+    assert "could not notify" not in caplog.text
