@@ -38,6 +38,7 @@ from sqlalchemy_brooq.runtime.lifecycle import running_queue
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import HOOK_FOR, OPAQUE_KEY, Event, JobState
 from sqlalchemy_brooq.util.forks import ExitIfForked
+from sqlalchemy_brooq.util.signatures import qualified_name
 from sqlalchemy_brooq.worker.execution.attempt import InterruptibleThread
 from sqlalchemy_brooq.worker.execution.eventloop import ThreadFuture
 from sqlalchemy_brooq.worker.execution.retry import ExactOutcome
@@ -54,6 +55,7 @@ __all__ = [
     "Topic",
     "format_error",
     "handler_thread",
+    "qualified_name",
     "register",
     "to_jsonb",
 ]

@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 import threading
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
@@ -123,7 +124,7 @@ def report_differences(app: Any, config: brooq.Config) -> None:
         " outlasts shutdown_grace (%g s) is lost unless it has acks_late"
     )
     log.info(message, config.workers, config.shutdown_grace.total_seconds())
-    if ignored := [name for name in _IGNORED_SIGNALS if _has_receivers(name)]:
+    if ignored := [f"{name} ({names})" for name in _IGNORED_SIGNALS if (names := _receiver_names(name))]:
         log.warning("these Celery signals are never sent, so their receivers will not run: %s", ", ".join(ignored))
     if ignored := list(_ignored_options(app)):
         log.warning("these options of Celery's worker are ignored: %s", ", ".join(ignored))
@@ -147,9 +148,10 @@ def _stop(app: Any) -> None:
     app.loader.shutdown_worker()
 
 
-def _has_receivers(name: str) -> bool:
+def _receiver_names(name: str) -> str:
     signal = getattr(signals, name, None)  # some are missing in older versions
-    return bool(signal and signal.receivers)
+    receivers = [each() if isinstance(each, weakref.ref) else each for _, each in (signal.receivers if signal else ())]
+    return ", ".join(extension.qualified_name(receiver) for receiver in receivers if receiver is not None)
 
 
 def _ignored_options(app: Any) -> Iterator[str]:

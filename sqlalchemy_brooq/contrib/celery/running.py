@@ -108,6 +108,9 @@ class Execution:
             return
         if not trace.is_reported:
             self._fail(trace.error)
+        if trace.state == states.RETRY:
+            problem = "the task raised Retry, but no retry was sent: if its class postpones apply_async until a commit"
+            self._end_reported(RuntimeError(f"{problem}, send retries at once, or use app.in_transaction()"))
         self._end_reported(trace.error)
 
     def is_continuation(self, task_id: str, parent_id: str | None) -> bool:

@@ -98,7 +98,9 @@ def test_half_of_a_transaction_is_never_committed(app: Any, engine: Engine, endi
         assert reader.execute(text("SELECT * FROM account")).one() == (100, 2 if ending == "time limit" else 1)
 
 
-def test_start_names_what_is_lost(make_app: MakeApp, session: Session, receive: Receive, caplog: Any) -> None:
+def test_start_names_what_is_lost(
+    make_app: MakeApp, session: Session, receive: Receive, caplog: Any, request: Any
+) -> None:
     app = make_app(
         beat_scheduler="redbeat.RedBeatScheduler",
         beat_schedule={"nightly": {"task": "misspelled", "schedule": 3600}},
@@ -108,10 +110,18 @@ def test_start_names_what_is_lost(make_app: MakeApp, session: Session, receive: 
     for signal in (signals.worker_ready, signals.setup_logging, signals.worker_init):
         receive(signal, lambda: None)
 
+    @signals.worker_ready.connect  # by a weak reference
+    def announce(**_: Any) -> None:
+        pass
+
+    request.addfinalizer(lambda: signals.worker_ready.disconnect(announce))
+
     drain(session, app.register_tasks(), lifespan=True)
 
     ignored_signals, options, scheduler, entry = warnings(caplog)
-    assert ignored_signals.endswith(": setup_logging, worker_ready")
+    strong = f"{__name__}.receive.<locals>.connect.<locals>.<lambda>"
+    weak = f"{__name__}.{announce.__qualname__}"
+    assert ignored_signals.endswith(f": setup_logging ({strong}), worker_ready ({strong}, {weak})")
     assert options.endswith("worker_max_tasks_per_child (use --max-jobs), Request of add")
     assert "RedBeatScheduler" in scheduler
     assert "'misspelled'" in entry

@@ -115,6 +115,24 @@ def test_only_celery_decides_on_retries(app: Any, db: Session, run: Run) -> None
     assert (run(), seen[-1]) == (["failed"], (0, None))
 
 
+def test_retry_that_the_task_class_postpones_is_an_error(app: Any, db: Session, run: Run) -> None:
+    class Postponing(celery.Task):
+        def apply_async(self, *args: Any, **options: Any) -> None:
+            """Wait for a commit that never comes."""
+
+    @app.task(name="task", base=Postponing, bind=True)
+    def task(self: Any) -> None:
+        raise self.retry(countdown=0)
+
+    result = app.send_task("task")
+    (job,) = enqueued(db)
+
+    assert run() == ["dead"]
+    db.refresh(job)
+    assert "no retry was sent" in str(job.last_error)
+    assert result.state == "RETRY"  # as in Celery
+
+
 def test_countdown_expiry_revoke_and_cancel(app: Any, db: Session, run: Run, connect: Any) -> None:
     revocations = connect(signals.task_revoked)
     task = app.task(add, name="add")

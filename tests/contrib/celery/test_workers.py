@@ -156,6 +156,20 @@ def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, eng
     worker.end(timeout=WAIT_TIMEOUT)
 
 
+def test_burst_goes_on_without_a_delay_after_each_time_limit(app: Any, engine: Engine, start: Any) -> None:
+    for index in range(3):
+        app.send_task("limited", [f"limited-{index}"])
+    app.send_task("note", ["next"])
+
+    worker = start("--burst", "--processes", "1", "--workers", "1")
+
+    assert worker.process.wait(WAIT_TIMEOUT) == 0
+    assert states(engine) == ["dead"] * 3 + ["done"] * 4  # with a report job for each time limit
+    assert worker.err.count("replacing it") == 3
+    assert "restarting" not in worker.err
+    assert "run again" not in worker.err
+
+
 @pytest.mark.parametrize("name", ["limited", "await"], ids=["blocked", "running"])
 def test_process_exits_after_a_time_limit_once_its_other_tasks_have_ended(
     app: Any, engine: Engine, tmp_path: Path, start: Any, name: str
