@@ -77,9 +77,10 @@ class Claim:
 
     @property
     def original_id(self) -> UUID:
-        """The ID of the first job in a line of replays that continue each other, and otherwise `id`.
+        """The ID that this job had before it was replayed, however often, or `id` if it is not a replay.
 
-        It is the same wherever the same steps are, so build the idempotency keys for other systems from it.
+        A replay that starts over has a new one. Build the idempotency keys for other systems from it, so that a
+        replay which continues the job does not repeat a payment.
         """
         return next(iter(read_predecessors(self._state.read_meta())), self.id)
 

@@ -115,8 +115,8 @@ def cancel_command(
     """Cancel jobs by ID, or all waiting and running jobs that match the filters.
 
     Running handlers are interrupted, and their results are discarded. With filters, the command counts the jobs and
-    asks for confirmation, then cancels those whose state still matches. It works in batches of short transactions, so
-    workers and producers are not blocked.
+    asks for confirmation, then cancels those whose state still matches. It works in short transactions, so workers and
+    producers are not blocked.
 
     Exits with code 1 if an ID was not found or a job stayed locked by another transaction. A job that has already
     finished is not an error. If it has been replayed, its latest copy is canceled.
@@ -152,7 +152,7 @@ def replay_command(
     A replay is a new job with the same topic, payload and priority; the original is unchanged. The replay of a dead or
     canceled job continues after its last step or batch. Each job is replayed only once, so the command is safe to
     repeat. A job is skipped while an unfinished one holds its unique key. With filters, the command counts the jobs and
-    asks for confirmation. It works in batches of short transactions.
+    asks for confirmation. It works in short transactions.
 
     Exits with code 1 if an ID was not found or its job could not be replayed.
     """

@@ -175,9 +175,10 @@ class Job(Base):
         debounce_key: If the topic has a job with this key that was never claimed, no job is created. Instead, that
             job gets the payload, headers, start time, expiry and *on_failure* of this one.
         max_delay: A debounced job starts at most this long after it was first enqueued. By default ten times *delay*.
-        depends_on: Jobs or job ids. The job runs when all of them are ``done``. It is canceled when all parents have
-            ended and one of these is not. New jobs among them are enqueued with it; for an unknown id, enqueuing raises
-            `JobNotFound`. It cannot be combined with *available_at*, *delay* or *debounce_key*.
+        depends_on: Jobs or job ids. The job runs when all of them are ``done``. If one of them is ``dead`` or
+            ``canceled``, the job is canceled once its other parents have ended. New jobs among them are enqueued with
+            it, and an unknown id raises `JobNotFound`. It cannot be combined with *available_at*, *delay* or
+            *debounce_key*.
         after: Like *depends_on*, but these parents may end in any state.
         on_failure: A task or topic. If the job becomes ``dead`` or ``canceled``, for whatever reason, a worker enqueues
             exactly one job of that topic, with the same payload, headers and priority. Its parent is the failed job.

@@ -66,13 +66,14 @@ _defaults_to_read_committed: Final[WeakKeyDictionary[Dialect, bool]] = WeakKeyDi
 def enqueue(session: SessionLike, job: Job) -> Enqueued:
     """Enqueue *job* in the transaction of *session*.
 
-    Afterwards the object is persistent in the session; during a flush it may stay pending until the flush ends. If a
-    job of the topic already holds the same key, the object represents that job. If the session already has an object
-    for that job, the new object only receives its id and stays transient. With a ``Connection`` the object always stays
-    transient.
+    Unlike ``session.add()``, this tells you whether the job is new. If a job of the topic already has the same
+    idempotency, unique or debounce key, no job is created, and *job* gets the id of the existing one.
 
-    With autoflush, the session is flushed before a job with a debounce key is written, and for an idempotency or unique
-    key if stored objects have changed. In an ``after_commit`` listener, the job is enqueued in its own transaction.
+    Afterwards, *job* is persistent in the session, or pending until the end of a flush that is in progress. It stays
+    transient if you pass a ``Connection``, or if the session already has another object for the existing job.
+
+    A job with one of these keys may cause an autoflush. In an ``after_commit`` listener, the job is enqueued in a
+    transaction of its own.
 
     Args:
         session: A ``Session``, ``scoped_session`` or ``Connection``. The job exists once its transaction commits.
@@ -218,9 +219,10 @@ def replay(
     """Enqueue a new job with the topic, payload and priority of a job that is done, dead or canceled.
 
     The copy of a dead or canceled job continues it: it keeps the results and failures of steps, the sleeps, the
-    messages and the cursor of `Claim.next_batch`. A wait that was still open starts again. If a `StepFailed` or the
-    timeout of a wait ended the task, the copy repeats the failed steps and waits that no later step has followed.
-    The copy of a done job starts over. If the job was canceled before its ``available_at``, the copy waits until then.
+    messages and the cursor of `Claim.next_batch`. A wait that was still open starts again. If the task ended with a
+    `StepFailed` or the timeout of a wait, the copy tries that step or wait again. It does not if the task had gone on
+    to another step, such as a refund. The copy of a done job starts over. If the job was canceled before its
+    ``available_at``, the copy waits until then.
 
     The new job has the idempotency key ``replay:<id>``, so a second call returns the first replay. It keeps the
     headers, ``unique_key``, ``concurrency_key``, ``on_failure`` and ``scheduled_at``, but not ``debounce_key`` or
@@ -525,7 +527,10 @@ def _enqueue_on_connection(connection: Connection, job: Job, changes: JobChanges
 
 
 def _read_chunks(target: Session | Connection, jobs: Iterable[Job]) -> Iterator[tuple[list[Job], binds.IndexedRows]]:
-    """Yield *jobs* in chunks, with the validated rows of the transient jobs. A session validates its own jobs."""
+    """Yield *jobs* in chunks of limited count and payload size, each with its validated rows by index.
+
+    A job has no row if it is already stored, or was added to a session, whose flush will validate it.
+    """
     prepare = binds.get_preparer(target)
     chunk: list[Job] = []
     rows, chars = {}, 0

@@ -451,10 +451,14 @@ def _execute_statement(
 
 
 def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertResult]:
-    """Insert *row*, or update the waiting job with its debounce key. Return nothing if the row's id exists.
+    """Insert *row*, or update the waiting job that has its debounce key.
 
     Workers skip a locked job, so producers that update it in turns could keep it from ever running. If the job is
-    overdue and locked by another producer, its key is therefore removed, and it runs after this transaction.
+    overdue and another producer has locked it, the update therefore also clears its key. The job can then run after
+    the commit, and the next producer creates a new one.
+
+    Returns:
+        The result by the id of *row*, or an empty dict if a job with that id exists.
     """
     max_age = row.extra["max_delay"] or DEFAULT_MAX_AGE
     starved_id = connection.scalar(

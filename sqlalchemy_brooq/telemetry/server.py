@@ -276,7 +276,10 @@ class _RequestHandler(WSGIRequestHandler):
     default_request_version = "HTTP/1.0"  # send a status line even if the request has no valid version
 
     def parse_request(self) -> bool:
-        """Read the headers, and return whether to respond. The base class would accept 6 MB of them."""
+        """Read the headers with a limit on their size, because the base class would accept 6 MB.
+
+        Return False if the request is invalid, or if the server has already disconnected the client.
+        """
         stream, self.rfile = self.rfile, _HeaderReader(self.rfile)
         try:
             return super().parse_request() and self.server.finish_reading(self.connection)

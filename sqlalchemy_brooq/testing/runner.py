@@ -160,9 +160,9 @@ def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -
     The timestamps of all jobs are moved into the past. The clock and your own tables don't change. Nothing runs
     before the next `drain`.
 
-    Schedules fire the ticks that fall within *by*: the newest, or each with ``missed="all"``. ``catch_up`` applies
-    only if it differs from its default. Unless the session is from `rolled_back`, a declared schedule that has no row
-    yet fires in the session's next `drain`.
+    A schedule that is due within *by* enqueues one job, or one for each tick if it has ``missed="all"``. Its
+    ``catch_up`` is ignored unless you have changed it. Outside of `rolled_back`, a schedule from the code that has not
+    been stored yet enqueues its job in the next `drain` instead.
 
     Args:
         session: The test's ``Session``, ``scoped_session`` or ``Connection``.

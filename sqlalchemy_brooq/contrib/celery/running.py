@@ -184,7 +184,10 @@ class Execution:
         self._job.update({STARTED: True, **counters}, on_failure=queue_topic(self._message.queue))
 
     def _trace(self) -> internals.Trace:
-        """Run the task. Raise an `Interruption` instead of returning if the task was killed."""
+        """Run the task through Celery's tracer within its time limits, and return how it has ended.
+
+        If it exceeds its hard limit or calls ``sys.exit()``, its job becomes ``dead``, and an `Interruption` is raised.
+        """
         hard, soft = self._request["timelimit"]
         run_task = partial(internals.run_task, self._task, self._request)
         try:
