@@ -255,7 +255,7 @@ def test_notification_that_the_shutdown_cuts_off_is_not_a_warning(
 
     def wait_for_close(*_: object) -> None:
         if threading.current_thread().name == "brooq-resolver":
-            connections = list(queue._state.worker._connections)
+            connections = list(queue._state.worker._connections)  # type: ignore[union-attr]
             is_notifying.set()
             eventually(lambda: all(connection._closed for connection in connections))
 
