@@ -8,7 +8,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -18,7 +17,7 @@ from sqlalchemy_brooq.db.connecting import reconnect_delays
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, format_error, sqlstate
 from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql.common import configure_transaction
-from sqlalchemy_brooq.db.transactions import Rows, Transactions
+from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import LogEvent, escape_block, log
@@ -100,7 +99,6 @@ class Service(ABC):
 
     Args:
         wakeup: The signal that wakes the service. Pass it if an object created before the service has to set it.
-        temporary_connection: A connection that is closed while the service has nothing to do.
     """
 
     name: str
@@ -112,9 +110,8 @@ class Service(ABC):
     essential = True
     """Whether the service is part of the worker's health."""
 
-    def __init__(self, wakeup: Wakeup | None = None, temporary_connection: PrivateConnection | None = None) -> None:
+    def __init__(self, wakeup: Wakeup | None = None) -> None:
         self._wakeup = wakeup or Wakeup()
-        self._temporary_connection = temporary_connection
         self._queue_name: str | None = None
         self._app_context: AppContext = nullcontext
         self._stopping = threading.Event()
@@ -170,10 +167,6 @@ class Service(ABC):
 
     def __str__(self) -> str:
         return f"{self.name} of {self._queue_name}" if self._queue_name else self.name
-
-    def _disconnect(self) -> None:
-        if self._temporary_connection is not None:
-            self._temporary_connection.drop()
 
     def _run(self) -> None:
         current_queue_name.set(self._queue_name)
@@ -257,10 +250,6 @@ class WorkerConnections:
         if name not in self._connections:
             self._connections[name] = PrivateConnection(self._engine)
         return self._connections[name]
-
-    def transactions(self, name: str, timeout: float) -> Transactions:
-        """Return a factory of transactions on the connection *name*, each limited to *timeout* seconds."""
-        return partial(self.get(name).transaction, timeout=timeout)
 
 
 class ServiceConnection:

@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from sqlalchemy_brooq.config import Config
@@ -167,8 +168,8 @@ class Worker:
     def _create_services(self) -> list[Service]:
         """Return the background services in the order in which they start."""
         config, tracker, connections = self._config, self._tracker, self._connections
-        maintenance = connections.transactions("maintenance", MAINTENANCE_TIMEOUT)
-        temporary = connections.get("maintenance")
+        maintenance = connections.get("maintenance")
+        transactions = partial(maintenance.transaction, timeout=MAINTENANCE_TIMEOUT)
         period, lease = config.reaper_period.total_seconds(), config.lease.total_seconds()
         heartbeat = Heartbeat(self._store("heartbeat", cap_timeout=False), tracker, config.lease)
         exited, on_left_behind = self._options.exited_workers, self._report_left_behind if self._options.burst else None
@@ -180,8 +181,8 @@ class Worker:
             ProgressWriter(self._store(SHARED), tracker),
             self._scheduler,
             self._resolver,
-            Retention(maintenance, config, self._count_deleted, temporary_connection=temporary),
-            Sampler(maintenance, self._metrics.samples, handled=self._all_handlers, temporary_connection=temporary),
+            Retention(transactions, config, self._count_deleted, disconnect=maintenance.drop),
+            Sampler(transactions, self._metrics.samples, handled=self._all_handlers, disconnect=maintenance.drop),
             self._presence,
             SlotMonitor(self._store(SHARED), self._executor, self._handlers, self._limited),
             Listener(connections, config, self._dispatcher, tracker, heartbeat.wake),

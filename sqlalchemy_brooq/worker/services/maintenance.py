@@ -18,7 +18,6 @@ from sqlalchemy.exc import DBAPIError, OperationalError
 
 from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.db import errors
-from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import retention as retention_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
@@ -78,6 +77,7 @@ class Retention(Service):
         transactions: Provides a transaction for each chunk.
         config: The queue's settings.
         on_deleted: Called with a topic and the number of its jobs that were deleted.
+        disconnect: Closes the connection of *transactions* until the next iteration.
     """
 
     name = "retention"
@@ -88,9 +88,10 @@ class Retention(Service):
         config: Config,
         on_deleted: Callable[[str, int], None],
         *,
-        temporary_connection: PrivateConnection | None = None,
+        disconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(temporary_connection=temporary_connection)
+        super().__init__()
+        self._disconnect = disconnect
         self._transactions = transactions
         self._on_deleted = on_deleted
         self._chunk_size = ChunkSize(config.retention_batch)
@@ -251,6 +252,7 @@ class Sampler(Service):
         cache: Receives the samples and reports scrapes.
         clock: Returns the monotonic time in seconds.
         handled: The topics that have a handler. Any other topic with ready jobs and no worker is logged once.
+        disconnect: Closes the connection of *transactions* until the next iteration.
     """
 
     name = "sampler"
@@ -263,9 +265,10 @@ class Sampler(Service):
         clock: Callable[[], float] = time.monotonic,
         *,
         handled: Collection[str] | None = None,
-        temporary_connection: PrivateConnection | None = None,
+        disconnect: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(temporary_connection=temporary_connection)
+        super().__init__()
+        self._disconnect = disconnect
         self._transactions = transactions
         self._cache = cache
         self._clock = clock
