@@ -97,20 +97,17 @@ class Worker:
         metrics: Metrics,
         *,
         loop: asyncio.AbstractEventLoop | None = None,
-        schedules: Mapping[str, Declaration] | None = None,
-        options: RunOptions | None = None,
+        schedules: Mapping[str, Declaration],
+        options: RunOptions,
     ) -> None:
         self.name = f"{socket.gethostname()}:{os.getpid()}:{secrets.token_hex(4)}"
         self._config = config
-        options = options or RunOptions()
-        self._queue_name = options.queue_name
         self._label = f"{self.name} of {options.queue_name}" if options.queue_name else self.name
         self._all_handlers = handlers
         handlers = options.select(handlers)
         self._handlers = handlers
         self._metrics = metrics
         self._options = options
-        self._exit_timer = options.exit_timer
         self._drain_lock = threading.Lock()  # the application may stop the queue while its group does
         self._hung_before_stop: list[Attempt] = []
         self._abandoned: list[Attempt] = []
@@ -124,12 +121,11 @@ class Worker:
         prefetch = create_prefetch(config.prefetch, config.workers, with_max_requeues)
         dispatcher_wakeup = Wakeup()
         self._resolver_wakeup = Wakeup()
-        limited = LimitedTopics(
+        self._limited = LimitedTopics(
             LimitedTopic(name, handler.options, handler.lock_topic) for name, handler in handlers.items()
         )
-        self._limited = limited
         reporter = EventReporter(metrics)
-        self._tracker = AttemptTracker(self.name, reporter, dispatcher_wakeup, self._resolver_wakeup, limited)
+        self._tracker = AttemptTracker(self.name, reporter, dispatcher_wakeup, self._resolver_wakeup, self._limited)
         self._tracker.recycling = options.recycling if options.is_recyclable else None
 
         serializer = json_serializer(self._engine.dialect)
@@ -148,7 +144,7 @@ class Worker:
             burst=options.burst,
         )
 
-        self._planner = ClaimPlanner(handlers, limited, prefetch, config.poll_interval.total_seconds())
+        self._planner = ClaimPlanner(handlers, self._limited, prefetch, config.poll_interval.total_seconds())
         store = self._dispatcher_store = self._store(Dispatcher.name)
         self._reaper_store = self._store(SHARED)
         self._dispatcher = Dispatcher(store, handlers, self._planner, self._tracker, self._executor, dispatcher_wakeup)
@@ -156,7 +152,7 @@ class Worker:
         self._loop_monitor = LoopMonitor(
             self._loop, self._executor, self._dispatcher.check_for_jobs, enabled=bool(async_topics)
         )
-        self._scheduler = Scheduler(self._shared, schedules or {}, burst=options.burst, enabled=options.schedules)
+        self._scheduler = Scheduler(self._shared, schedules, burst=options.burst, enabled=options.schedules)
         self._resolver = Resolver(
             self._shared, config, self._tracker.reporter, self._dispatcher.check_for_jobs, self._resolver_wakeup
         )
@@ -207,9 +203,9 @@ class Worker:
     def start(self, app_context: AppContext) -> None:
         """Start all services, each in an *app_context* of its own."""
         try:
-            self._executor.start()
+            self._loop.start()
             for service in self._services.values():
-                service.start(self._queue_name, app_context)
+                service.start(self._options.queue_name, app_context)
         except BaseException:
             self._close(ABANDONED_JOIN_TIMEOUT)
             raise
@@ -246,7 +242,7 @@ class Worker:
             if attempt.abandon(AttemptTimeout(HUNG_MESSAGE) if is_hung else shutdown):
                 self._abandoned.append(attempt)
                 if not is_hung:
-                    self._tracker.reporter.abandoned(attempt.claim, exiting=self._exit_timer is not None)
+                    self._tracker.reporter.abandoned(attempt.claim, exiting=self._options.exit_timer is not None)
             if attempt.is_abandoned:
                 attempt.disconnect()  # its transaction can no longer commit, but would keep its locks
         return bool(self._abandoned)
@@ -258,7 +254,8 @@ class Worker:
         finally:  # a KeyboardInterrupt must not leave the services running
             running = [attempt for attempt in self._executor.running() if not attempt.connecting]
             if self.abandon():
-                self._settle_abandoned(exiting=self._exit_timer is not None and self._exit_timer.wait_for_cleanup())
+                timer = self._options.exit_timer
+                self._settle_abandoned(exiting=timer is not None and timer.wait_for_cleanup())
             # This includes the handlers that were abandoned earlier, after a timeout or a lost lease.
             abandoned = len({attempt for attempt in running if attempt.is_abandoned}.union(self._abandoned))
             unwritten = self._flush()

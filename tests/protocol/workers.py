@@ -22,6 +22,7 @@ from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.service import SHARED
+from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.worker import Worker
 from tests.protocol.changes import Change, Key, key_of
@@ -146,7 +147,7 @@ class SteppedWorker:
         self._harness = harness
         database = Database(harness.engine, harness.session)
         handlers = {topic: self._handler(topic, **options.get(topic, {})) for topic in topics}
-        self.real = Worker(database, CONFIG, handlers, harness.metrics)
+        self.real = Worker(database, CONFIG, handlers, harness.metrics, schedules={}, options=RunOptions())
 
     @property
     def name(self) -> str:

@@ -93,10 +93,6 @@ class Executor:
         self.exceeded_memory: int | None = None
         """The resident memory in bytes, once it has exceeded *max_memory*."""
 
-    def start(self) -> None:
-        """Start the event loop. Threads are started on demand."""
-        self._loop.start()
-
     @property
     def healthy(self) -> bool:
         """Whether handlers can still start: the worker was not halted, and the event loop is available."""
