@@ -408,7 +408,8 @@ class _InlineStore(JobStore):
     def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.job_id is None or request is None:
             return super().settle_and_claim(settlements, request)
-        return self.claim_job(self.job_id)
+        rows = self.execute(claim_sql.claim_one(ready=False), worker=self._worker, lease=self.lease, job_id=self.job_id)
+        return DispatchResult((), *self._load_claims(rows))
 
     def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
         """Run *statement*, hiding the `older` jobs from searches and ordinary claims.

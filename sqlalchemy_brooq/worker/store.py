@@ -275,11 +275,6 @@ class JobStore:
         """Return the jobs whose latest update the database has rejected. May be called from any thread."""
         return list(self._quarantine)
 
-    def claim_job(self, job_id: UUID) -> DispatchResult:
-        """Claim one job, whether it is ready or not."""
-        rows = self.execute(claim_sql.claim_one(ready=False), worker=self._worker, lease=self.lease, job_id=job_id)
-        return DispatchResult((), *self._load_claims(rows))
-
     def search(self, topics: Collection[str], since: datetime | None = None) -> SearchResult:
         """Find out which of *topics* have ready jobs. With *since*, ignore the jobs that became ready before it."""
         [row] = self.execute(SEARCH, topics=topics, since=since, skip=self._rejected_jobs())
