@@ -82,10 +82,10 @@ class LimitedTopics:
 
     def __init__(self, topics: Iterable[LimitedTopic] = ()) -> None:
         self._lock = threading.Lock()
-        declared = list(topics)
-        self._declared = {topic.name: topic for topic in declared}
+        self._declared = {topic.name: topic for topic in topics}
         self._overrides: Overrides = {}
-        self._topics = {topic.name: topic for topic in declared if topic.has_limits}  # least recently served first
+        # The least recently served topic comes first.
+        self._topics = {name: topic for name, topic in self._declared.items() if topic.has_limits}
         # The latest status of each topic that has ready jobs, or None if the topic needs a check.
         self._statuses: dict[str, object] = {}
         self._notified_until: dict[str, float] = {}
@@ -113,8 +113,6 @@ class LimitedTopics:
     def apply_overrides(self, overrides: Overrides) -> list[str]:
         """Apply the current *overrides*, and return the topics for which they have changed."""
         previous, self._overrides = self._overrides, overrides
-        if overrides == previous:
-            return []
         changed = sorted(name for name in {*previous, *overrides} if previous.get(name) != overrides.get(name))
         for name in changed:
             declared = self._declared[name]
