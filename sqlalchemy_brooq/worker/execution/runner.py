@@ -124,7 +124,7 @@ class Runner:
         if attempt is None:
             raise LifecycleError("steps and parents are only available while the handler runs")
         records = StepRecords(attempt, self._tracker, self._store)
-        return AttemptSteps(records, self._tracker, self._encode, self._run_blocking, self._run_function)
+        return AttemptSteps(records, self._encode, self._run_blocking, self._run_function)
 
     def _execute_in_middleware(self, attempt: Attempt) -> Outcome | None:
         with contextlib.ExitStack() as stack:

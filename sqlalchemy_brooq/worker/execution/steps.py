@@ -45,7 +45,6 @@ from sqlalchemy_brooq.util.signatures import result_annotation
 from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
 from sqlalchemy_brooq.worker.execution.steprecords import StepKey, StepRecords
-from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 
 RunBlocking = Callable[[Callable[[], Any]], Awaitable[Any]]
 
@@ -99,7 +98,6 @@ class AttemptSteps:
 
     Args:
         records: Reads and writes the job's steps.
-        tracker: Knows whether the worker is stopping, and has the reporter.
         encode: Returns a result as JSON text.
         run_blocking: Runs a method of *records* on behalf of an async handler.
         run_function: Runs the sync function of a step in a thread, on behalf of an async handler.
@@ -108,7 +106,6 @@ class AttemptSteps:
     def __init__(
         self,
         records: StepRecords,
-        tracker: AttemptTracker,
         encode: Callable[[Any], str],
         run_blocking: RunBlocking,
         run_function: RunBlocking,
@@ -116,7 +113,7 @@ class AttemptSteps:
         self.records = records
         self._handler = records.attempt.handler
         self._claim = records.attempt.claim
-        self._tracker = tracker
+        self._tracker = records.tracker
         self._encode = encode
         self._run_blocking = run_blocking
         self._run_function = run_function
