@@ -8,7 +8,6 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
-from types import MappingProxyType
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, TypeVar, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -63,7 +62,7 @@ class Registry:
         """The classes with which transactional handlers annotate their sessions."""
         self._options: Mapping[str, HandlerOptions] = {}
         self._middleware: list[tuple[Middleware, str]] = []  # with its topic pattern
-        self.handlers: Mapping[str, Handler] = MappingProxyType({})
+        self.handlers: Mapping[str, Handler] = {}
         """The handlers by topic. The mapping is replaced, never mutated."""
         self.tasks = _TasksByTopic()
         """The `Task` of each handler that has one."""
@@ -134,7 +133,7 @@ class Registry:
                 self.add_schedule(Schedule(topic, task or topic, **timing))
             except InvalidJob as error:
                 raise RegistrationError(f"periodic task {topic!r}: {error}") from None
-        self.handlers = MappingProxyType({**self.handlers, topic: handler})
+        self.handlers = {**self.handlers, topic: handler}
         self._options = {**self._options, topic: options}
         if resolved.transactional:
             for parameter in get_signature(function).parameters.values():
@@ -160,7 +159,7 @@ class Registry:
         if (entry := (function, topics)) not in self._middleware:
             entries = [entry, *self._middleware] if outermost else [*self._middleware, entry]
             handlers = {topic: _with_middleware(handler, entries) for topic, handler in self.handlers.items()}
-            self.handlers, self._middleware = MappingProxyType(handlers), entries
+            self.handlers, self._middleware = handlers, entries
 
     def bind(self, config: Config, *, has_async_engine: bool) -> None:
         """Check the handlers against the queue's new engine, and `reconfigure` them.
@@ -188,7 +187,7 @@ class Registry:
                 problems += (f"handler for {topic!r}: {problem}" for problem in error.problems)
         if problems:
             raise ConfigError(problems)
-        self.handlers = MappingProxyType(handlers)
+        self.handlers = handlers
 
 
 def _with_middleware(handler: Handler, entries: Sequence[tuple[Middleware, str]]) -> Handler:
