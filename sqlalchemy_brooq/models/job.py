@@ -28,9 +28,9 @@ from sqlalchemy_brooq.models.validation import (
     parse_job_id,
     validate_delay,
     validate_headers,
-    validate_key,
     validate_on_failure,
     validate_priority,
+    validate_text,
     validate_timestamp,
     validate_topic,
 )
@@ -269,18 +269,18 @@ class Job(Base):
         values["payload"] = {} if payload is EMPTY else copy_payload(payload)
         values["priority"] = validate_priority(priority)
         if idempotency_key is not None:
-            values["idempotency_key"] = validate_key(idempotency_key)
+            values["idempotency_key"] = validate_text(idempotency_key, "idempotency_key")
         if unique_key is not None:
-            values["unique_key"] = validate_key(unique_key, "unique_key")
+            values["unique_key"] = validate_text(unique_key, "unique_key")
             validate_keys(values)
         if parents or available_at is not None or delay is not None:
             values["available_at"] = _validate_start(available_at, delay, parents)
         if expires is not None:
             values["expires_at"] = _validate_expires(expires)
         if concurrency_key is not None:
-            values["concurrency_key"] = validate_key(concurrency_key, "concurrency_key")
+            values["concurrency_key"] = validate_text(concurrency_key, "concurrency_key")
         if debounce_key is not None or max_delay is not None:
-            values["debounce_key"] = validate_key(debounce_key, "debounce_key")
+            values["debounce_key"] = validate_text(debounce_key, "debounce_key")
             values["max_delay"] = None if max_delay is None else validate_delay(max_delay, "max_delay")
             validate_keys(values)
         if on_failure is not None:
@@ -564,6 +564,6 @@ _validate_on_assignment("payload", copy_payload)
 _validate_on_assignment("available_at", validate_timestamp)
 _validate_on_assignment("expires_at", lambda value: None if value is None else validate_timestamp(value, "expires_at"))
 for _column in KEY_COLUMNS:
-    _validate_on_assignment(_column, partial(validate_key, name=_column))
+    _validate_on_assignment(_column, partial(validate_text, name=_column))
 for _column in PROTECTED_COLUMNS:
     event.listen(getattr(Job, _column), "set", _keep_stored_value, retval=True, active_history=True, propagate=True)

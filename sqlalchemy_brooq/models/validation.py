@@ -59,17 +59,17 @@ def validate_name(name: str, kind: str, error: type[ValueError] = InvalidJob) ->
     return str.__str__(name)
 
 
-def validate_key(key: str | None, name: str = "idempotency_key") -> str | None:
-    """Return *key* as a plain ``str``, or ``None`` if it is empty; or raise `InvalidJob`."""
-    if key is None or key == "":
+def validate_text(text: str | None, name: str, max_length: int = MAX_NAME_LENGTH) -> str | None:
+    """Return *text*, such as a key, as a plain ``str``, or ``None`` if it is empty; or raise `InvalidJob`."""
+    if text is None or text == "":
         return None
-    if not isinstance(key, str):
-        raise InvalidJob(f"{name} must be a string or None, got {short_repr(key)}")
-    if len(key) > MAX_NAME_LENGTH:
-        raise InvalidJob(f"{name} must have at most {MAX_NAME_LENGTH} characters, got {len(key)}")
-    if UNSTORABLE_CHARACTER.search(key):
-        raise InvalidJob(f"{name} must not contain NUL or a lone surrogate, got {short_repr(key)}")
-    return str.__str__(key)
+    if not isinstance(text, str):
+        raise InvalidJob(f"{name} must be a string or None, got {short_repr(text)}")
+    if len(text) > max_length:
+        raise InvalidJob(f"{name} must have at most {max_length} characters, got {len(text)}")
+    if UNSTORABLE_CHARACTER.search(text):
+        raise InvalidJob(f"{name} must not contain NUL or a lone surrogate, got {short_repr(text)}")
+    return str.__str__(text)
 
 
 def validate_headers(headers: Mapping[str, str]) -> dict[str, str]:
