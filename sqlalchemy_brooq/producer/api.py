@@ -458,9 +458,13 @@ async def aset_limits(
     reason: str | None = None,
 ) -> bool:
     """`set_limits` in the transaction of an async session."""
-    limits = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
-    attribution = validate_attribution(by, reason)
-    return await run_sync("aset_limits", session, lambda target: change_limits(target, topic, limits, attribution))
+    return await run_sync(
+        "aset_limits",
+        session,
+        lambda target: set_limits(
+            target, topic, rate_limit=rate_limit, global_concurrency=global_concurrency, by=by, reason=reason
+        ),
+    )
 
 
 def enqueue_and_commit(connection: Connection, job: Job) -> Enqueued:
