@@ -12,7 +12,6 @@ from sqlalchemy_brooq.db.schema import translated_schema
 from sqlalchemy_brooq.db.sql import enqueue as sql
 from sqlalchemy_brooq.util.compat import await_
 
-COPY_DRIVERS: Final = frozenset({"psycopg", "psycopg_async"})
 _CHUNK_ROWS: Final = 1_000
 
 CopyRow: TypeAlias = tuple[UUID, str, int, str, str | None]

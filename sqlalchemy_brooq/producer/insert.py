@@ -43,7 +43,7 @@ from sqlalchemy_brooq.models import (
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
 from sqlalchemy_brooq.producer import graph
-from sqlalchemy_brooq.producer.copy import COPY_DRIVERS, IncompleteCopyError, copy_jobs
+from sqlalchemy_brooq.producer.copy import IncompleteCopyError, copy_jobs
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import json_serializer
@@ -522,7 +522,7 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
     written then, and the caller falls back to INSERT, which succeeds or raises a regular SQLAlchemy error.
     """
     basic = {row.job: row for row in rows if not row.extra}
-    if len(basic) < COPY_THRESHOLD or connection.dialect.driver not in COPY_DRIVERS:
+    if len(basic) < COPY_THRESHOLD or connection.dialect.driver != "psycopg":  # sync or async
         return {}
     # Use INSERT for a graph, which must be validated before any write, and for repeated ids, where the first row wins.
     if _has_children(rows) or len({row.id.int for row in rows}) < len(rows):
