@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from sqlalchemy import Connection, Engine, Executable, PoolProxiedConnection, event, func, select
+from sqlalchemy import Connection, Engine, Executable, event, func, select
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -86,12 +86,11 @@ class PrivateConnection:
         """
         with self._connected(timeout) as connection:
             if self._autocommit:
-                if timeout != self._session_timeout:
-                    self._limit_statements(connection, timeout, local=False)
-                    self._session_timeout = timeout
+                self._limit_statements(connection, timeout, local=False)
+                self._session_timeout = timeout
                 return connection.execute(statement, parameters).all()
             with connection.begin():
-                self._limit_transaction(connection, timeout)
+                self._limit_statements(connection, timeout, local=True)
                 return connection.execute(statement, parameters).all()
 
     @contextlib.contextmanager
@@ -104,7 +103,7 @@ class PrivateConnection:
             connection.execution_options(isolation_level=READ_COMMITTED)
             try:
                 with connection.begin():
-                    self._limit_transaction(connection, timeout)
+                    self._limit_statements(connection, timeout, local=True)
                     yield connection
             except Exception as error:
                 if is_row_rejected(error):  # the only errors after which the connection is used again
@@ -155,12 +154,10 @@ class PrivateConnection:
         self.expire(float("inf"))
         self._finish_closing()
 
-    def _limit_transaction(self, connection: Connection, timeout: float) -> None:
-        if timeout != self._session_timeout:
-            self._limit_statements(connection, timeout, local=True)
-
     def _limit_statements(self, connection: Connection, timeout: float, *, local: bool) -> None:
         """Make the server end a statement within *timeout* seconds, or as soon as the connection is closed."""
+        if timeout == self._session_timeout:
+            return
         milliseconds = round(min(timeout * 1_000, MAX_INTEGER))
         parameters = {
             "statement_timeout": min(round(milliseconds * SERVER_TIMEOUT_SHARE), self._max_milliseconds),
@@ -238,7 +235,8 @@ class PrivateConnection:
         """Connect, and use autocommit mode if the connection is direct and defaults to READ COMMITTED."""
         if self._closed:
             raise RuntimeError("the connection is closed")
-        pooled = self._check_out()
+        with self.logins.recording(), standard_errors(self._engine.dialect), limit_connect():
+            pooled = self._pool.connect()
         try:
             connection = wrap_connection(self._engine, pooled)
         except BaseException:  # from an engine_connect listener
@@ -273,7 +271,3 @@ class PrivateConnection:
 
     def _on_connect(self, _driver_connection: Any, entry: ConnectionPoolEntry) -> None:
         self._pool_entry = entry
-
-    def _check_out(self) -> PoolProxiedConnection:
-        with self.logins.recording(), standard_errors(self._engine.dialect), limit_connect():
-            return self._pool.connect()
