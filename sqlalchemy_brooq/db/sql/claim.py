@@ -52,11 +52,11 @@ from sqlalchemy_brooq.db.sql.common import (
     exact_interval,
     first_rows,
     in_array,
-    is_json,
     is_ready,
     json_object,
     leaving,
     lock_owned,
+    merged_meta,
     needs_hook,
     not_expired,
     not_paused_or_held,
@@ -363,7 +363,6 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
     fails = outcome["state"] == state_literal(JobState.FAILED)
     runs_again = or_(fails, outcome["state"] == state_literal(JobState.PENDING))
     errors = append_error(outcome["error"], outcome["traceback"])
-    meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
     flags = {
         PAYLOAD_CLEARED: outcome["clear_payload"],
         RESULT_DROPPED: outcome["result_dropped"],
@@ -382,7 +381,7 @@ def _settle_values(outcome: Any) -> dict[str, Any]:
         "progress": func.coalesce(cast(outcome["progress"], JSONB), JOB.c.progress),
         "receiving": cast(outcome["receiving"], JSONB),
         "payload": per_row(case((outcome["clear_payload"], json_object()), else_=JOB.c.payload)),
-        "meta": per_row(case((or_(*flags.values()), meta.concat(set_flags)), else_=JOB.c.meta)),
+        "meta": per_row(case((or_(*flags.values()), merged_meta(set_flags)), else_=JOB.c.meta)),
     }
 
 

@@ -151,9 +151,8 @@ def cancel_where(*conditions: ColumnElement[bool]) -> Update:
 def cancel_attributed(*conditions: ColumnElement[bool]) -> Update:
     """Like `cancel_where`, and record in ``meta`` who canceled the job and why: the parameters ``by``, ``reason``."""
     entry = func.jsonb_strip_nulls(json_object(**{CANCEL_ATTRIBUTION: attribution()}))
-    meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
     return cancel_where(*conditions).values(
-        meta=per_row(case((attribution().is_(None), JOB.c.meta), else_=meta.concat(entry)))
+        meta=per_row(case((attribution().is_(None), JOB.c.meta), else_=merged_meta(entry)))
     )
 
 
@@ -198,6 +197,11 @@ def json_object(**fields: ColumnElement[Any]) -> ColumnElement[Any]:
 def is_json(value: ColumnElement[Any], kind: str) -> ColumnElement[bool]:
     """Match if *value* has the JSON type *kind*, ``array`` or ``object``. Plain SQL can write any JSON to a column."""
     return func.jsonb_typeof(value) == literal_column(f"'{kind}'")
+
+
+def merged_meta(entries: ColumnElement[Any]) -> ColumnElement[Any]:
+    """Return a job's ``meta`` with the JSON object *entries* merged in. A ``meta`` that is no object is replaced."""
+    return case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object()).concat(entries)
 
 
 def result_dropped() -> ColumnElement[bool]:

@@ -21,7 +21,7 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import Update, any_, bindparam, case, cast, func, literal, literal_column, or_, select, update
+from sqlalchemy import Update, any_, bindparam, cast, func, literal, literal_column, or_, select, update
 from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable, FromClause
 from sqlalchemy.types import Text
@@ -34,11 +34,10 @@ from sqlalchemy_brooq.db.sql.common import (
     WORKER,
     AnySelect,
     in_array,
-    is_json,
-    json_object,
     leased,
     leaving,
     materialized,
+    merged_meta,
     owned,
     per_row,
 )
@@ -110,7 +109,7 @@ def update_owned(*columns: str) -> Executable:
     """
     job = while_owned().cte("owned_job")
     values = {name: bindparam(f"new_{name}", type_=JOB.c[name].type) for name in columns}
-    return _merge_meta().where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(_META)
+    return _update_meta().where(JOB.c.id == select(job).scalar_subquery()).values(values).returning(_META)
 
 
 def update_unfinished(field: str, values: Collection[str]) -> Executable:
@@ -123,12 +122,11 @@ def update_unfinished(field: str, values: Collection[str]) -> Executable:
     is_hook = func.jsonb_extract_path(JOB.c.meta, HOOK_FOR).is_not(None)
     jobs = select(JOB.c.id).where(leaving(Event.CLAIMED) | leased(), has_value, ~is_hook)
     locked = jobs.order_by(JOB.c.id).with_for_update(key_share=True).correlate(None)
-    return _merge_meta().where(in_array(JOB.c.id, locked)).returning(JOB.c.id, JOB.c.state, _META)
+    return _update_meta().where(in_array(JOB.c.id, locked)).returning(JOB.c.id, JOB.c.state, _META)
 
 
-def _merge_meta() -> Update:
-    meta = case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object())
-    merged = per_row(meta.concat(cast(bindparam("json", type_=Text), JSONB)))
+def _update_meta() -> Update:
+    merged = per_row(merged_meta(cast(bindparam("json", type_=Text), JSONB)))
     # updated_at is indexed. If it stays the same, PostgreSQL can update the row without touching any index.
     return update(JOB).values(meta=merged, updated_at=JOB.c.updated_at)
 
