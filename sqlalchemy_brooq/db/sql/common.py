@@ -204,6 +204,13 @@ def merged_meta(entries: ColumnElement[Any]) -> ColumnElement[Any]:
     return case((is_json(JOB.c.meta, "object"), JOB.c.meta), else_=json_object()).concat(entries)
 
 
+def replayed_id() -> ColumnElement[Any]:
+    """Return the ID of the job that a job replays, or NULL."""
+    text = func.jsonb_extract_path_text(JOB.c.meta, "replays")
+    # Plain SQL can write anything to meta, and a failed cast would fail the statement for all jobs.
+    return case((text.regexp_match("^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"), text.cast(Uuid)))
+
+
 def result_dropped() -> ColumnElement[bool]:
     """Return the column ``result_dropped``: whether the job's return value could not be stored."""
     return func.jsonb_extract_path(JOB.c.meta, literal_column(f"'{RESULT_DROPPED}'")).is_not(None).label(RESULT_DROPPED)

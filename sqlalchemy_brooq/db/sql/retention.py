@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import Any, Final
 
-from sqlalchemy import Table, and_, bindparam, case, delete, func, select, text, true, tuple_
+from sqlalchemy import Table, and_, bindparam, delete, func, select, text, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Integer, Interval, Uuid
 
@@ -20,6 +20,7 @@ from sqlalchemy_brooq.db.sql.common import (
     in_array,
     in_states,
     job_column,
+    replayed_id,
 )
 from sqlalchemy_brooq.db.sql.dependencies import child_ids, is_needed
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, STEP, WAIT
@@ -32,7 +33,6 @@ OWNED_TABLES: Final = (DEPENDENCY, STEP, MESSAGE, WAIT)
 """The tables whose rows belong to a job through their column ``job_id``, and are deleted with that job."""
 _CHUNK_SIZE: Final = bindparam("chunk_size", type_=Integer)
 _FINISHED_AT: Final = clamp_timestamp(JOB.c.updated_at).label("updated_at")
-_UUID_PATTERN: Final = "^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 
 
 def candidates(states: Iterable[JobState]) -> AnySelect:
@@ -104,6 +104,4 @@ def _has_no_original() -> ColumnElement[bool]:
 
     A replay is the only record that its original was replayed, so deleting it first would allow a second replay.
     """
-    replayed = func.jsonb_extract_path_text(JOB.c.meta, "replays")
-    # Plain SQL can write anything to meta, and a failed cast would stop retention for all jobs.
-    return job_column("id", case((replayed.regexp_match(_UUID_PATTERN), replayed.cast(Uuid)))).is_(None)
+    return job_column("id", replayed_id()).is_(None)

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
-from sqlalchemy import and_, case, cast, func, literal, null, select, true
+from sqlalchemy import and_, cast, func, literal, null, select, true
 from sqlalchemy.dialects.postgresql import ARRAY, array
 from sqlalchemy.sql.expression import ColumnElement
 from sqlalchemy.types import Text, Uuid
 
-from sqlalchemy_brooq.db.sql.common import AnySelect, blocked
+from sqlalchemy_brooq.db.sql.common import AnySelect, blocked, replayed_id
 from sqlalchemy_brooq.db.sql.dependencies import FAILURE_PREFIX, children_of, parents_of
 from sqlalchemy_brooq.db.sql.replays import IS_REPLAY, REPLAY
 from sqlalchemy_brooq.models import DEPENDENCY, JOB
 from sqlalchemy_brooq.states import HOOK_FOR
-
-_UUID_PATTERN: Final = "^[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}$"
 
 
 def connected_jobs(job_id: UUID, limit: int, max_relatives: int) -> AnySelect:
@@ -29,8 +27,7 @@ def connected_jobs(job_id: UUID, limit: int, max_relatives: int) -> AnySelect:
     def ids(relatives: AnySelect) -> ColumnElement[Any]:
         return func.array(relatives.limit(max_relatives).correlate(JOB).scalar_subquery(), type_=ARRAY(Uuid))
 
-    original = JOB.c.meta["replays"].astext
-    replays = case((original.regexp_match(_UUID_PATTERN), cast(original, Uuid)))  # plain SQL can write any JSON
+    replays = replayed_id()
     replay = select(REPLAY.c.id).where(IS_REPLAY).correlate(JOB).scalar_subquery()
     # waits_for leads to the blocking job even if there are too many parents to follow.
     parents = array([JOB.c.waits_for]) + ids(parents_of(JOB.c.id))
