@@ -119,7 +119,6 @@ def escape(text: str) -> str:
     """Replace non-printable characters, including newlines, with JSON escape sequences."""
     if text.isprintable():
         return text
-    text = text.replace("\x7f", r"\u007f")  # JSON does not require DEL to be escaped
     return "".join(char if char.isprintable() else escape_character(char) for char in text)
 
 
