@@ -297,9 +297,9 @@ def overview_counts(
 
 def topic_overview(
     transactions: Transactions,
-    topics: Collection[str] = (),
-    counts: Counts | None = None,
-    day: Throughput | None = None,
+    topics: Collection[str],
+    counts: Counts,
+    day: Throughput | None,
     *,
     timeout: timedelta,
 ) -> list[TopicOverview]:
@@ -311,7 +311,6 @@ def topic_overview(
     Raises:
         QueryTimeout: Some queries timed out and the others found no topics.
     """
-    counts = counts or overview_counts(transactions, topics, timeout=timeout)
     values, timed_out = _count_by_topic(transactions, _status_queries(topics), timeout)
     for topic, counted in counts.by_topic.items():
         values[topic] |= counted
@@ -416,19 +415,18 @@ def known_topics(transactions: Transactions, *, timeout: timedelta) -> set[str]:
 def failure_groups(
     transactions: Transactions,
     redactor: Redactor,
-    topic: str | None = None,
-    dead: DeadJobs | None = None,
+    topic: str | None,
+    dead: DeadJobs,
     *,
     timeout: timedelta,
 ) -> list[FailureGroup]:
     """Return the largest groups of jobs that are failed or died within the last day.
 
-    If the messages are masked, the jobs are grouped by their exception type. *dead* are the dead jobs of all topics,
-    if they are already known.
+    If the messages are masked, the jobs are grouped by their exception type. *dead* are the dead jobs of all topics.
     """
     by_message = not redactor.covers(["last_error"])
     topics = [] if topic is None else [topic]
-    if dead is None or (topics and not dead.is_complete):
+    if topics and not dead.is_complete:
         dead = find_dead(transactions, topics, timeout=timeout)
     dead_ids = [job.id for job in dead.rows if topic in (None, job.topic)]
     statement = stats_sql.failure_groups(topics, dead_ids, MAX_FAILURES, MAX_FAILURE_GROUPS, by_message=by_message)
