@@ -99,13 +99,23 @@ class Backend:
         volume = self._get_volume()
         return MaxAge(_ttl_for(volume.waiting + volume.last_hour), _ttl_for(volume.waiting + volume.last_day))
 
-    def list_topics(self) -> list[stats.TopicOverview]:
-        """Return the statistics of each topic (cached)."""
-        return self._count_topics(())
+    def list_topics(self, topics: tuple[str, ...] = ()) -> list[stats.TopicOverview]:
+        """Return the statistics of each of *topics*; by default, of all topics (cached)."""
+        max_age = self.get_max_age()
+        is_large = self._get_volume().last_day > stats.MAX_EXACT_JOBS
+        day = None
+        if is_large:
+            counts = self._cached(max_age.hour, stats.overview_counts, topics, last_day=False)
+            with suppress(QueryTimeout):
+                day = self.get_throughput(*DAY_BUCKETS)
+        if day is None:
+            counts = self._cached(max_age.day, stats.overview_counts, topics)
+        overview = partial(self._query, stats.topic_overview, topics, counts, day)
+        return list(map(self._redact_topic, self._cache.get(("topics", topics), CACHE_TTL, overview)))
 
     def count_topic(self, topic: str) -> stats.TopicOverview:
         """Return the statistics of one topic (cached)."""
-        return self._count_topics((topic,))[0]
+        return self.list_topics((topic,))[0]
 
     def get_traffic(self) -> backlog.Traffic:
         """Count the jobs that were enqueued and finished in the last hour (cached)."""
@@ -303,19 +313,6 @@ class Backend:
             return self._cache.get("volume", MAX_CACHE_TTL, lambda: self._query_tuned(stats.measure_volume, MAX_VOLUME))
         except QueryTimeout:  # probably a lock, which may soon be released
             return stats.Volume(0, 0, 0)
-
-    def _count_topics(self, topics: tuple[str, ...]) -> list[stats.TopicOverview]:
-        max_age = self.get_max_age()
-        is_large = self._get_volume().last_day > stats.MAX_EXACT_JOBS
-        day = None
-        if is_large:
-            counts = self._cached(max_age.hour, stats.overview_counts, topics, last_day=False)
-            with suppress(QueryTimeout):
-                day = self.get_throughput(*DAY_BUCKETS)
-        if day is None:
-            counts = self._cached(max_age.day, stats.overview_counts, topics)
-        overview = partial(self._query, stats.topic_overview, topics, counts, day)
-        return list(map(self._redact_topic, self._cache.get(("topics", topics), CACHE_TTL, overview)))
 
     def _find_dead(self) -> stats.DeadJobs:
         """Return the dead jobs of the last day (cached).
