@@ -78,10 +78,8 @@ def show_limits(topic: str) -> TopicLimits:
 @api.operation("POST", "/topics/{topic}/limits")
 def set_limits(topic: str, body: schemas.LimitsRequest) -> schemas.LimitsChange:
     """Replace or remove the override of a topic's limits."""
-    values: dict[str, Any] = {"rate_limit": body.rate_limit, "global_concurrency": body.global_concurrency}
-    changed = current_backend().set_limits(
-        topic, current_user(), **values, attribution=current_attribution(body.reason)
-    )
+    values = {"rate_limit": body.rate_limit, "global_concurrency": body.global_concurrency}
+    changed = current_backend().set_limits(topic, current_user(), values, current_attribution(body.reason))
     return schemas.LimitsChange(changed=changed, limits=show_limits(topic))
 
 

@@ -277,17 +277,8 @@ class Backend:
         """Return the limits of each of *topics*; by default, of all topics that have some."""
         return list(map(self._redact_topic, self._query(limits.topic_limits, topics)))
 
-    def set_limits(
-        self,
-        topic: str,
-        user: str,
-        *,
-        rate_limit: str | None = None,
-        global_concurrency: int | None = None,
-        attribution: Attribution = ANONYMOUS,
-    ) -> bool:
-        """Replace a topic's override, or remove it if no limit is given. Return whether that changed anything."""
-        values = {"rate_limit": rate_limit, "global_concurrency": global_concurrency}
+    def set_limits(self, topic: str, user: str, values: dict[str, Any], attribution: Attribution) -> bool:
+        """Replace a topic's override, or remove it if all *values* are ``None``. Return whether that changed it."""
         given, problems = split_override(values)
         if problems:
             raise InvalidQuery("; ".join(problems))

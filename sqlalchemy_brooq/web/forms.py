@@ -202,7 +202,7 @@ class LimitsForm(BaseModel):
         return cls(**{name: str(value) for name, value in override.limits.items()}) if override else cls()
 
     def to_limits(self) -> dict[str, Any]:
-        """Return the arguments of ``set_limits``, which validates their values, or raise `InvalidQuery`."""
+        """Return the values for ``set_limits``, which validates them, or raise `InvalidQuery`."""
         try:
             concurrency = int(self.global_concurrency) if self.global_concurrency else None
         except ValueError:

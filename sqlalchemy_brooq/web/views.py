@@ -143,7 +143,7 @@ def limit_topic() -> ResponseReturnValue:
     name, form = _read_topic(), LimitsForm.parse(request.form)
     try:
         limits = form.to_limits()
-        current_backend().set_limits(name, current_user(), **limits, attribution=_read_attribution())
+        current_backend().set_limits(name, current_user(), limits, _read_attribution())
     except (InvalidQuery, InvalidJob) as error:
         return _render_topic(form, str(error)), HTTPStatus.UNPROCESSABLE_ENTITY
     note = "limited" if any(limits.values()) else "cleared"
