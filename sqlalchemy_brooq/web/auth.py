@@ -250,15 +250,14 @@ class LoginThrottle:
 class RejectionLog:
     """Logs rejected tokens at a limited rate, so that guessing leaves a trace but cannot flood the log."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        self._clock = clock
+    def __init__(self) -> None:
         self._lock = threading.Lock()
         self._logged_at: deque[float] = deque(maxlen=MAX_LOGGED_REJECTIONS)
         self._skipped = 0
 
     def record(self, target: str) -> None:
         """Log that *target* was rejected in the current request, or count it for the next line."""
-        now = self._clock()
+        now = time.monotonic()
         with self._lock:
             if len(self._logged_at) == MAX_LOGGED_REJECTIONS and now < self._logged_at[0] + LOGIN_WINDOW_SECONDS:
                 self._skipped += 1
