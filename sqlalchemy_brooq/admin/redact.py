@@ -61,7 +61,7 @@ class Redactor:
     """
 
     def __init__(self, masks: Iterable[str] = ()) -> None:
-        self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in _to_list(masks))
+        self._masks = frozenset(tuple(mask.casefold().split(".")) for mask in masks)
         self._applied = self._masks | {(OPAQUE_KEY,)}
         if self.covers(["last_error"]) or self.covers(["errors", "error"]):
             self._applied |= _ERROR_MASKS
@@ -131,7 +131,9 @@ class Redactor:
 
 def validate_masks(masks: Iterable[str]) -> list[str]:
     """Return *masks* as a list. Raise `ConfigError` for unsupported syntax like ``items[*]``, which hides nothing."""
-    masks = _to_list(masks)
+    if isinstance(masks, str):
+        raise TypeError(f"masks must be a list of names, such as [{masks!r}], not a string")
+    masks = list(masks)
     hint = "use one name or dotted path per mask, without wildcards or array indexes, such as items.price"
     if problems := [f"mask {mask!r} is not supported: {hint}" for mask in masks if _UNSUPPORTED_MASK.search(mask)]:
         raise ConfigError(problems)
@@ -187,12 +189,6 @@ def format_iso(timestamp: datetime | None) -> str | None:
 def escape_character(character: str) -> str:
     """Return the JSON escape sequence for *character*."""
     return json.dumps(character)[1:-1]
-
-
-def _to_list(masks: Iterable[str]) -> list[str]:
-    if isinstance(masks, str):
-        raise TypeError(f"masks must be a list of names, such as [{masks!r}], not a string")
-    return list(masks)
 
 
 def _parse_number(kind: type[int | float], text: str) -> float | None:
