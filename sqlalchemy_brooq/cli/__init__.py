@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -18,29 +18,6 @@ from sqlalchemy_brooq.cli.options import IS_PROGRAM
 from sqlalchemy_brooq.config.fields import suggest_name
 
 __all__ = ["execute", "main"]
-
-_COMMANDS: Final = (
-    run.run_command,
-    dev.dev_command,
-    actions.enqueue_command,
-    run.config_command,
-    run.demo_command,
-    database.init_command,
-    database.migrate_command,
-    database.check_command,
-    jobs.jobs_command,
-    jobs.show_command,
-    jobs.stats_command,
-    actions.cancel_command,
-    actions.replay_command,
-    actions.retry_command,
-    schedules.schedules_command,
-    actions.pause_command,
-    actions.resume_command,
-    limits.limit_command,
-    jobs.workers_command,
-    web.web_command,
-)
 
 
 class _Group(click.Group):
@@ -64,7 +41,7 @@ def _with_suggestion(error: click.NoSuchOption) -> click.UsageError:
     return click.UsageError(f"No such option: {error.option_name}{hint}", error.ctx) if hint else error
 
 
-@click.group("brooq-worker", cls=_Group, commands=_COMMANDS, context_settings={"help_option_names": ["-h", "--help"]})
+@click.group("brooq-worker", cls=_Group, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(__version__, prog_name="brooq-worker", message="%(prog)s %(version)s")
 def main() -> None:
     """Run and manage background jobs in PostgreSQL.
@@ -91,3 +68,25 @@ def execute(arguments: Sequence[str], *, prog_name: str, target: str) -> None:
     """
     defaults = {name: {"target": target} for name in main.commands}
     main(arguments, prog_name=prog_name, default_map=defaults, obj=target)
+
+
+main.add_command(run.run_command)
+main.add_command(dev.dev_command)
+main.add_command(actions.enqueue_command)
+main.add_command(run.config_command)
+main.add_command(run.demo_command)
+main.add_command(database.init_command)
+main.add_command(database.migrate_command)
+main.add_command(database.check_command)
+main.add_command(jobs.jobs_command)
+main.add_command(jobs.show_command)
+main.add_command(jobs.stats_command)
+main.add_command(actions.cancel_command)
+main.add_command(actions.replay_command)
+main.add_command(actions.retry_command)
+main.add_command(schedules.schedules_command)
+main.add_command(actions.pause_command)
+main.add_command(actions.resume_command)
+main.add_command(limits.limit_command)
+main.add_command(jobs.workers_command)
+main.add_command(web.web_command)
