@@ -17,7 +17,7 @@ from sqlalchemy_brooq.errors import (
     PayloadMismatch,
     mark_misuse,
 )
-from sqlalchemy_brooq.payload import Codec, make_argument_codec
+from sqlalchemy_brooq.payload import Codec
 from sqlalchemy_brooq.runtime.handlers import check_callable, check_session_type
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.util.signatures import (
@@ -220,6 +220,6 @@ def _make_codec(name: str, hint: Any) -> Codec:
     if is_subclass(hint, Session, AsyncSession):
         raise TypeError(f"parameter {name!r} is a session: put it first and set transactional=True")
     try:
-        return make_argument_codec(name, hint)
+        return Codec(name, hint)
     except TypeError as error:
         raise TypeError(f"parameter {name!r}: {error}") from error.__cause__

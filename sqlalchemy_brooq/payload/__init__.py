@@ -9,7 +9,7 @@ Payloads may contain secrets, so their values never appear in error messages or 
 from __future__ import annotations
 
 from sqlalchemy_brooq.payload.adapters import is_payload_type, make_loader
-from sqlalchemy_brooq.payload.codec import Codec, make_argument_codec
+from sqlalchemy_brooq.payload.codec import Codec
 from sqlalchemy_brooq.payload.forms import has_masked_secret
 from sqlalchemy_brooq.payload.jsonb import MAX_DEPTH, Serializer
 from sqlalchemy_brooq.payload.payloads import EMPTY, copy_payload, encode_payload
@@ -27,6 +27,5 @@ __all__ = [
     "encode_result",
     "has_masked_secret",
     "is_payload_type",
-    "make_argument_codec",
     "make_loader",
 ]

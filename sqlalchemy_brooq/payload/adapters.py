@@ -27,6 +27,9 @@ from sqlalchemy_brooq.payload.forms import DUMP_OPTIONS, changed_error, json_for
 from sqlalchemy_brooq.payload.jsonb import get_items, iter_leaves
 from sqlalchemy_brooq.util.signatures import union_classes
 
+ANNOTATION_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64", "ser_json_inf_nan": "constants"}
+"""pydantic's settings for arguments and results, which are converted by the annotations of a function."""
+
 _MAX_PROBLEMS: Final = 20
 _INPUT_CONTEXT: Final = frozenset({"error", "encoding_error", "unit", "value"})
 """The placeholders with which pydantic's messages quote a part of the input."""
@@ -144,8 +147,15 @@ class PydanticAdapter:
         except (TypeError, ValueError):
             return value  # the message may quote a value; `encode_payload` reports the type that is not JSON
 
-    def dump_result(self, value: Any) -> Any:
-        """Return the JSON form of *value*, or *value* itself if it does not match the annotation."""
+    def dump_result(self, value: Any, *, is_json: bool) -> Any:
+        """Return the JSON form of *value*, or *value* itself if it does not match the annotation.
+
+        Args:
+            value: A result, which need not be rebuilt from its JSON.
+            is_json: Whether *value* is JSON already. Only a custom serializer could then change it.
+        """
+        if is_json and "serialization" not in self._declared:
+            return value
         if any(is_model(type(part)) and type(part).__name__ not in self._declared for part in walk(value)):
             return value  # it may be an instance of a subclass, whose own fields would be lost
         try:
@@ -154,11 +164,6 @@ class PydanticAdapter:
             return self._dump(value, round_trip=False, warnings="error")
         except (TypeError, ValueError):
             return value
-
-    @property
-    def has_serializers(self) -> bool:
-        """Whether the annotation may have a custom serializer, which must run even for a value that is already JSON."""
-        return "serialization" in self._declared
 
     def _dump(self, value: Any, **options: Any) -> Any:
         return self._adapter.dump_python([value], **DUMP_OPTIONS | options)[0]

@@ -7,11 +7,11 @@ import inspect
 import json
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
-from sqlalchemy_brooq.payload.adapters import PydanticAdapter, make_adapter, make_uuid_parser
+from sqlalchemy_brooq.payload.adapters import ANNOTATION_CONFIG, PydanticAdapter, make_adapter, make_uuid_parser
 from sqlalchemy_brooq.payload.compare import (
     JSON_SCALARS,
     ModelField,
@@ -34,18 +34,9 @@ from sqlalchemy_brooq.payload.jsonb import check_keys, decode_like_jsonb, iter_l
 from sqlalchemy_brooq.payload.payloads import copy_payload, dump_payload_model
 from sqlalchemy_brooq.util.signatures import union_classes
 
-_PYDANTIC_CONFIG: Final = {"ser_json_bytes": "base64", "val_json_bytes": "base64", "ser_json_inf_nan": "constants"}
-
-
-def make_argument_codec(name: str, annotation: Any) -> Codec:
-    """Return the codec for a task's argument or a step's result, or raise `TypeError` for an unsupported annotation."""
-    if mapped := next(filter(is_mapped, union_classes(annotation)), None):
-        raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
-    return Codec(name, annotation)
-
 
 class Codec:
-    """Converts an argument or a result to JSON and back, by its annotation.
+    """Converts the argument of a task or the result of a step to JSON and back, by its annotation.
 
     Args:
         name: The name of the value in error messages.
@@ -56,10 +47,12 @@ class Codec:
     """
 
     def __init__(self, name: str, annotation: Any) -> None:
+        if mapped := next(filter(is_mapped, union_classes(annotation)), None):
+            raise TypeError(f"{mapped.__name__} is an ORM class: pass its primary key and load the row in the task")
         self._is_annotated = annotation is not inspect.Parameter.empty
         self.annotation = annotation = annotation if self._is_annotated else Any
         self._what = f"argument {name!r}"
-        self._adapter = make_adapter(annotation, name, **_PYDANTIC_CONFIG)
+        self._adapter = make_adapter(annotation, name, **ANNOTATION_CONFIG)
         # Shortcuts for the most common arguments.
         self._scalar_type = annotation if annotation in (int, str, bool, UUID) else None
         if annotation in (str | UUID, str | UUID | None):
@@ -106,19 +99,6 @@ class Codec:
         except RecursionError:
             raise too_deep_error(self._what) from None
         return trip.stored, expected
-
-    def dump_result(self, value: Any, *, is_json: bool) -> Any:
-        """Return the JSON form of a result. If it does not match the annotation, return it unchanged.
-
-        Args:
-            value: A result, which need not be rebuilt from its JSON.
-            is_json: Whether *value* is JSON already.
-        """
-        if not isinstance(self._adapter, PydanticAdapter):
-            return value  # a Struct needs no annotation
-        if is_json and not self._adapter.has_serializers:
-            return value
-        return self._adapter.dump_result(value)
 
     def _validate(self, value: Any) -> Any:
         """Validate the Python object *value* by the annotation and return the result, or raise `PayloadMismatch`."""

@@ -9,8 +9,8 @@ from types import NoneType
 from typing import Any, TypeVar
 
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
-from sqlalchemy_brooq.payload.adapters import Loader
-from sqlalchemy_brooq.payload.codec import Codec, make_argument_codec
+from sqlalchemy_brooq.payload.adapters import ANNOTATION_CONFIG, Loader, PydanticAdapter, make_adapter
+from sqlalchemy_brooq.payload.codec import Codec
 from sqlalchemy_brooq.payload.compare import find_change, is_equal
 from sqlalchemy_brooq.payload.forms import check_lossless, convert_and_encode, dump_json_form
 from sqlalchemy_brooq.payload.jsonb import Serializer, check_keys, to_jsonb
@@ -29,17 +29,18 @@ class ReturnType:
 
     def dump(self, value: Any, *, is_json: bool) -> Any:
         """Return *value* in its JSON form, or unchanged if the annotation is unusable or does not match."""
-        return value if self._codec is None else self._codec.dump_result(value, is_json=is_json)
+        return value if self._adapter is None else self._adapter.dump_result(value, is_json=is_json)
 
     @cached_property
-    def _codec(self) -> Codec | None:
+    def _adapter(self) -> PydanticAdapter | None:
         annotation = self._evaluate()
         if isinstance(annotation, Exception) or annotation in (Any, object, NoneType, str, int, float, bool):
             return None
         try:
-            return Codec("result", annotation)
+            adapter = make_adapter(annotation, "result", **ANNOTATION_CONFIG)
         except TypeError:
             return None
+        return adapter if isinstance(adapter, PydanticAdapter) else None  # a Struct needs no annotation
 
 
 class StepCodec:
@@ -110,7 +111,7 @@ def _find_step_codec(annotation: Any) -> Codec | None:
     if isinstance(annotation, TypeVar) or annotation in (Any, object):
         return None
     try:
-        return make_argument_codec("result", annotation)
+        return Codec("result", annotation)
     except TypeError:
         return None
 

@@ -15,7 +15,7 @@ import pydantic.dataclasses
 import pytest
 
 from sqlalchemy_brooq import Job, PayloadError, PayloadMismatch
-from sqlalchemy_brooq.payload import copy_payload, make_argument_codec, make_loader
+from sqlalchemy_brooq.payload import Codec, copy_payload, make_loader
 
 T = TypeVar("T")
 SECRET = "s3cr3t"  # noqa: S105
@@ -262,7 +262,7 @@ def test_sqlmodel_table_is_rejected() -> None:
     with pytest.raises(PayloadError, match="Hero is a table model"):
         Job("t", {"hero": Hero()})
     with pytest.raises(TypeError, match="Hero is an ORM class"):
-        make_argument_codec("hero", Hero | None)
+        Codec("hero", Hero | None)
 
 
 @pytest.mark.parametrize("annotation", [Parcel | Invoice, Parcel | Renamed], ids=["mixed", "untagged"])
