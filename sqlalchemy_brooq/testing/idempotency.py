@@ -6,7 +6,7 @@ import copy
 import json
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -29,10 +29,9 @@ from sqlalchemy_brooq.queue import Queue, queue_state
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.testing.connection import AnyEngine, before_execute
 from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, worker_factory
-from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord, InlineWorker
+from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.execution import steprecords
-from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from sqlalchemy_brooq.worker.execution.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
@@ -215,19 +214,20 @@ class _CrashTest:
 
     def __init__(self, make_worker: WorkerFactory, job_id: UUID, side_effects: SideEffects | None) -> None:
         self._make_worker = make_worker
+        self._worker = make_worker(lambda _worker, _attempt: nullcontext())
+        """Gives access to the test's connection. Each attempt runs in a new worker."""
         self._job_id = job_id
         self._side_effects = side_effects
 
     def run(self, queue: Queue, handler: Callable[..., Any], ignore: Collection[str]) -> CrashReport:
-        worker = self._make_worker(_no_fault)
-        _, topic = worker.find(self._job_id)
+        _, topic = self._worker.find(self._job_id)
         registered = queue_state(queue).registry.handlers.get(topic)
         if registered is None or unwrap(registered.function) != unwrap(handler):
             raise RegistrationError(f"{handler!r} is not the handler of topic {topic!r} in {queue!r}")
 
         expected = self._run_once(crash_at=None)
         results = [self._run_once(crash_at=index) for index in range(len(expected.statements))]
-        with short_transaction(worker.engine) as connection:
+        with short_transaction(self._worker.engine) as connection:
             comparator = _SnapshotComparator(connection, str(self._job_id), ignore)
         places = []
         for index, result in enumerate(results):
@@ -250,16 +250,15 @@ class _CrashTest:
             line = _LABELS.get(statement) or " ".join(sql.split())
             executed.append(_truncate(line, _MAX_STATEMENT_LENGTH))
             if len(executed) - 1 == crash_at:
-                worker.shared.crash()
+                self._worker.shared.crash()
 
         if self._side_effects is not None:
             self._side_effects.clear()
-        worker = self._make_worker(_no_fault)
-        with worker.shared.discard_writes():
+        with self._worker.shared.discard_writes():
             record = self._run_to_end(lambda worker, _attempt: before_execute(worker.engine, on_statement))
             if crash_at is None and record.state is not JobState.DONE:
                 raise AssertionError(f"the job does not succeed even without a crash: {record!r}\n{record.trace or ''}")
-            with short_transaction(worker.engine) as connection:
+            with short_transaction(self._worker.engine) as connection:
                 return _RunResult(executed, _take_snapshot(connection), copy.deepcopy(self._side_effects))
 
     def _run_to_end(self, hook: AttemptHook) -> AttemptRecord:
@@ -281,10 +280,6 @@ class _CrashTest:
             elif not (record.state is JobState.FAILED and worker.has_used_steps):
                 break
         return record
-
-
-def _no_fault(_worker: InlineWorker, _attempt: Attempt) -> AbstractContextManager[None]:
-    return nullcontext()
 
 
 def _take_snapshot(connection: Connection) -> _Snapshot:
