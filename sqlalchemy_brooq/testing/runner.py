@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from fnmatch import fnmatchcase
 from functools import partial
@@ -86,7 +86,7 @@ def drain(
         AssertionError: There were more than *limit* attempts.
     """
     target = api.resolve_session("drain", session)
-    with worker_factory(target, queue, engines, _select_topics(queue, topics), lifespan=lifespan) as make_worker:
+    with worker_factory(target, queue, engines, topics, lifespan=lifespan) as make_worker:
         fire_due(target, queue_state(queue).registry.schedules)
         return make_worker(apply_faults).drain(limit)
 
@@ -178,9 +178,7 @@ def advance(session: SessionLike, by: DurationLike, *, schedules: bool = True) -
         connection.execute(statements.advance_time(), {"by": duration})
         if schedules:
             fire_skipped(target, connection, duration)
-        connection.execute(statements.advance_steps(), {"by": duration})
-        connection.execute(statements.advance_waits(), {"by": duration})
-        for statement in statements.advance_holds():
+        for statement in (statements.advance_steps(), statements.advance_waits(), *statements.advance_holds()):
             connection.execute(statement, {"by": duration})
 
 
@@ -194,12 +192,13 @@ def worker_factory(
     target: Session | Connection,
     queue: Queue,
     engines: Sequence[AnyEngine],
-    topics: Collection[str] | None = None,
+    topics: Iterable[TopicLike] | TopicLike | None = None,
     *,
     lifespan: bool = False,
 ) -> Iterator[WorkerFactory]:
     """Route the engines to the connection of *target*, and yield a factory of workers that run on it."""
     engine, state = get_engine(queue), queue_state(queue)
+    selected = _select_topics(queue, topics)
     if queue.health() is not None:
         raise LifecycleError("a worker of this queue is running: stop it before running jobs in a test")
     state.database.check_sessions(has_transactional=state.registry.has_transactional)
@@ -224,7 +223,7 @@ def worker_factory(
                 context = lifespans.enter(functions)
                 context.run(running_queue.set, state)
                 # The handlers inherit the context in which the worker is created.
-                yield lambda hook: context.run(InlineWorker, queue, shared, run, hook, topics, lifespans.check)
+                yield lambda hook: context.run(InlineWorker, queue, shared, run, hook, selected, lifespans.check)
             finally:
                 lifespans.leave(time.monotonic() + queue.config.shutdown_grace.total_seconds())
 
@@ -233,7 +232,6 @@ def _select_topics(queue: Queue, topics: Iterable[TopicLike] | TopicLike | None)
     """Return the topics that `drain` runs, or ``None`` for all."""
     if topics is None:
         return None
-    get_engine(queue)  # checks its type
     patterns = [topics] if isinstance(topics, str | HasTopic) else topics
     return {topic for pattern in patterns for topic in _match_topics(queue, topic_of(pattern))}
 

@@ -40,7 +40,7 @@ def fire_skipped(target: Session | Connection, connection: Connection, duration:
 
 def fire_due(target: Session | Connection, declarations: Mapping[str, Declaration]) -> None:
     """Write *declarations* and fire the schedules that are due, like a worker that starts."""
-    connection = target if isinstance(target, Connection) else get_connection(target)
+    connection = get_connection(target)
     skipped = _skipped.pop(target, timedelta(0))
     try:
         if new := _declare(connection, declarations):

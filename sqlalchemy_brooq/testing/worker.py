@@ -117,7 +117,7 @@ class InlineWorker:
         shared: The test's connection, to which the queue's engine is routed.
         run_coroutine: Runs a coroutine to completion.
         hook: Wraps each attempt, to inject faults.
-        topics: The only topics whose jobs it claims; by default, all.
+        topics: The only topics whose jobs it claims; ``None`` for all.
         check_lifespans: Raises if a lifespan has ended early. It is called before each job.
     """
 
@@ -127,8 +127,8 @@ class InlineWorker:
         shared: SharedConnection,
         run_coroutine: Callable[[Any], None],
         hook: AttemptHook,
-        topics: Collection[str] | None = None,
-        check_lifespans: Callable[[], None] = lambda: None,
+        topics: Collection[str] | None,
+        check_lifespans: Callable[[], None],
     ) -> None:
         self._check_lifespans = check_lifespans
         self.engine = sync_engine(queue_state(queue).database.engine)
