@@ -76,7 +76,7 @@ def init_command(config: Path | None) -> None:
         raise CommandError(
             "found no alembic.ini: pass your configuration with -c, or run `brooq-worker migrate` without alembic. "
             "If your project configures alembic in Python, create an empty revision as usual, and paste this into it:",
-            example=project.revision_text(),
+            example=project.REVISION_TEXT,
         )
     status = "added a revision" if added else "nothing to do: the project already has the revision"
     option = "" if str(config) in {"alembic.ini", "pyproject.toml"} else f" -c {config}"

@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 SCHEMA_OPTION: Final = "brooq_schema"
 """The alembic configuration option that names the schema of the job table."""
 
-_initial_revisions: Final[WeakKeyDictionary[MigrationContext, str | None]] = WeakKeyDictionary()
+initial_revisions: Final[WeakKeyDictionary[MigrationContext, str | None]] = WeakKeyDictionary()
+"""For each running alembic command, the revision that the job table had when the command started."""
 
 
 class Op(Protocol):
@@ -77,16 +78,11 @@ def begin(op: Op, since: str | None) -> str | None:
             changed.
     """
     context = op.get_context()
-    _initial_revisions.setdefault(context, since)
+    initial_revisions.setdefault(context, since)
     if context.as_sql:
         return schema_option(context) or JOB.schema
     _check_revision(read_state(op), since)
     return schema_option(context) or translated_schema(op.get_bind())
-
-
-def initial_revision(context: MigrationContext) -> str | None:
-    """Return the revision that the job table had when the current alembic command started."""
-    return _initial_revisions[context]
 
 
 def schema_option(context: MigrationContext) -> str | None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import ExitStack
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from sqlalchemy import Column, Index, MetaData, Table
 from sqlalchemy.ext.compiler import compiles
@@ -19,7 +19,7 @@ from sqlalchemy.schema import CreateColumn, CreateIndex, DropIndex, ExecutableDD
 from sqlalchemy.sql.compiler import DDLCompiler
 
 from sqlalchemy_brooq.db.sql.catalog import exceeds_size
-from sqlalchemy_brooq.migrations.helpers import Op, command_error, initial_revision
+from sqlalchemy_brooq.migrations.helpers import Op, command_error, initial_revisions
 
 SMALL_TABLE_ROWS: Final = 50_000
 SMALL_TABLE_BYTES: Final = 32 * 2**20
@@ -110,7 +110,7 @@ def extend_tables(op: Op, changes: Sequence[ExecutableDDLElement], indexes: Sequ
     """
     changes = [*changes, *map(DropInvalidIndex, indexes)]
     builds = [CreateIndex(index, if_not_exists=True) for index in indexes]
-    if not indexes or not _may_be_large(op, _table_of(indexes[0]), since):
+    if not indexes or not _may_be_large(op, cast(Table, indexes[0].table), since):
         op.execute(OnlineDDL(*changes, *builds))
         return
     for index in indexes:
@@ -132,7 +132,7 @@ def extend_tables(op: Op, changes: Sequence[ExecutableDDLElement], indexes: Sequ
 def _may_be_large(op: Op, table: Table, since: str) -> bool:
     context = op.get_context()
     if context.as_sql:  # a script that starts from an earlier revision has created the table, or locks it anyway
-        return initial_revision(context) == since
+        return initial_revisions[context] == since
     return bool(op.get_bind().scalar(exceeds_size(table, SMALL_TABLE_ROWS, SMALL_TABLE_BYTES)))
 
 
@@ -150,7 +150,7 @@ def _compile_drop_column(drop: DropColumn, compiler: DDLCompiler, **_: Any) -> s
 
 @compiles(DropInvalidIndex)
 def _compile_drop_invalid_index(drop: DropInvalidIndex, compiler: DDLCompiler, **_: Any) -> str:
-    table = _table_of(drop.index)
+    table = cast(Table, drop.index.table)
     index = Index(drop.index.name)  # without CONCURRENTLY
     Table(table.name, MetaData(table.schema), index)
     statement = compiler.process(DropIndex(index)).strip()
@@ -164,8 +164,3 @@ def _compile_online_ddl(ddl: OnlineDDL, compiler: DDLCompiler, **_: Any) -> str:
     names = dict.fromkeys(map(compiler.preparer.format_table, tables))
     statements = ";\n            ".join(compiler.process(statement).strip() for statement in ddl.statements)
     return _BLOCK.format(tables=", ".join(names), statements=statements)
-
-
-def _table_of(index: Any) -> Table:
-    table: Table = index.table
-    return table

@@ -21,24 +21,20 @@ from sqlalchemy_brooq.db.schema import REVISIONS, VERSIONS, version_location
 from sqlalchemy_brooq.models import REVISION
 from sqlalchemy_brooq.util.compat import resolve_version_location
 
-_REVISION_TEXT: Final = """\
+REVISION_TEXT: Final = f"""\
 import sqlalchemy_brooq as brooq
 from alembic import op
 
-PREVIOUS = "base"  # or the revision that your project already has, such as "{previous}"
+PREVIOUS = "base"  # or the revision that your project already has, such as "{REVISIONS[-2]}"
 
 
 def upgrade():
-    brooq.migrations.upgrade(op, to="{revision}", since=PREVIOUS if op.get_context().as_sql else None)
+    brooq.migrations.upgrade(op, to="{REVISION}", since=PREVIOUS if op.get_context().as_sql else None)
 
 
 def downgrade():
-    brooq.migrations.downgrade(op, to=PREVIOUS, since="{revision}")"""
-
-
-def revision_text() -> str:
-    """Return the code to paste into a revision, for a project that configures alembic in Python."""
-    return _REVISION_TEXT.format(revision=REVISION, previous=REVISIONS[-2])
+    brooq.migrations.downgrade(op, to=PREVIOUS, since="{REVISION}")"""
+"""The code to paste into a revision, for a project that configures alembic in Python."""
 
 
 def find_config() -> Path | None:
