@@ -40,7 +40,7 @@ _INVALID_ACCEPT_VERSION: Final = re.compile(r"version=(?!\s*[0-9]{1,3}(\.[0-9]{1
 
 
 class BindError(BrooqError, OSError):
-    """The health server cannot listen on `host` and `port`."""
+    """The health server cannot listen on *host* and *port*."""
 
     def __init__(self, host: str, port: int, reason: str) -> None:
         super().__init__(
@@ -48,8 +48,6 @@ class BindError(BrooqError, OSError):
             " and /metrics: set --listen or QUEUE_LISTEN_ADDRESS to another one, to 127.0.0.1:0 for any free port,"
             " or to 'off'"
         )
-        self.host = host
-        self.port = port
 
 
 def format_address(host: str, port: int) -> str:

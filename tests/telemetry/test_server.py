@@ -69,7 +69,6 @@ def test_busy_port_error_names_address_and_setting(fake_queue: FakeQueue, host: 
 
     assert isinstance(excinfo.value, BrooqError)
     assert isinstance(excinfo.value, OSError)
-    assert (excinfo.value.host, excinfo.value.port) == (host, port)
     assert f"can't listen on {shown}{port}: Address already in use" in str(excinfo.value)
     assert "QUEUE_LISTEN_ADDRESS" in str(excinfo.value)
 
