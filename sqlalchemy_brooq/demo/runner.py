@@ -34,11 +34,11 @@ _JOB_COUNT: Final = select(func.count()).select_from(Job)
 _ORDER_ID: Final = Job.payload["order_id"].as_integer()
 
 
-def run_demo(database_url: str | URL | None = None, *, seed: int = 1) -> int:
+def run_demo(database_url: str | None, *, seed: int) -> int:
     """Run the demo and remove everything that it created. Must be called in the main thread.
 
     Args:
-        database_url: The psycopg URL of a database in which to create a temporary schema. By default, an embedded
+        database_url: The psycopg URL of a database in which to create a temporary schema. With ``None``, an embedded
             server is started.
         seed: Seed for the random orders.
 

@@ -57,11 +57,7 @@ class WorkerProcess:
         self._log.close()
 
 
-def _main() -> None:
+if __name__ == "__main__":
     shop.create_queue(create_engine(input()), CONFIG).start()
     sys.stdin.read()
     os._exit(1)
-
-
-if __name__ == "__main__":
-    _main()
