@@ -6,7 +6,7 @@ function fitTables() {
       cell.dataset.column = names[cell.cellIndex] ?? "";
     }
     table.classList.remove("stacked");
-    table.classList.toggle("stacked", table.offsetWidth > table.parentElement.clientWidth);
+    table.classList.toggle("stacked", table.parentElement.scrollWidth > table.parentElement.clientWidth);
   }
 }
 

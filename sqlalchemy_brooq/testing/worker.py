@@ -10,6 +10,7 @@ import asyncio
 import math
 import os
 import secrets
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -65,7 +66,6 @@ from sqlalchemy_brooq.worker.store import (
     Overrides,
     Settlement,
 )
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CRASHED: Final = "crashed"
 BATCHES_PER_ATTEMPT: Final = 100
@@ -146,8 +146,8 @@ class InlineWorker:
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
         self._reporter = _RecordingReporter(queue, shared)
-        wakeup = Wakeup()  # no thread waits for it
-        self.tracker = AttemptTracker(name, self._reporter, wakeup, Wakeup(), LimitedTopics())
+        wakeup = threading.Event()  # no thread waits for it
+        self.tracker = AttemptTracker(name, self._reporter, wakeup, threading.Event(), LimitedTopics())
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
         self._store.older = self._older = set(shared.older.open_ids)

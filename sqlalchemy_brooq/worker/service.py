@@ -21,7 +21,6 @@ from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.telemetry.logs import current_queue_name
 from sqlalchemy_brooq.tracing import untraced
 from sqlalchemy_brooq.util.log import LogEvent, escape_block, log
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 FAILURE_THRESHOLD: Final = 3
 """Consecutive failures that make a service unhealthy."""
@@ -110,8 +109,8 @@ class Service(ABC):
     essential = True
     """Whether the service is part of the worker's health."""
 
-    def __init__(self, wakeup: Wakeup | None = None) -> None:
-        self._wakeup = wakeup or Wakeup()
+    def __init__(self, wakeup: threading.Event | None = None) -> None:
+        self._wakeup = wakeup or threading.Event()
         self._queue_name: str | None = None
         self._app_context: AppContext = nullcontext
         self._stopping = threading.Event()
@@ -176,7 +175,8 @@ class Service(ABC):
     def _run_until_stopped(self) -> None:
         while not self._stopping.is_set():
             # Reset the signal first, so that a wake() during the iteration is not lost.
-            if self._wakeup.consume():
+            if self._wakeup.is_set():
+                self._wakeup.clear()
                 self.on_wakeup()
             try:
                 with untraced():

@@ -54,7 +54,6 @@ from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 from sqlalchemy_brooq.worker.services.slotmonitor import SlotMonitor
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 MIN_STATEMENT_TIMEOUT: Final = 2.0
 MAX_STATEMENT_TIMEOUT: Final = 30.0
@@ -119,8 +118,8 @@ class Worker:
 
         with_max_requeues = {topic for topic, handler in handlers.items() if handler.options.max_requeues is not None}
         prefetch = create_prefetch(config.prefetch, config.workers, with_max_requeues)
-        dispatcher_wakeup = Wakeup()
-        self._resolver_wakeup = Wakeup()
+        dispatcher_wakeup = threading.Event()
+        self._resolver_wakeup = threading.Event()
         self._limited = LimitedTopics(
             LimitedTopic(name, handler.options, handler.lock_topic) for name, handler in handlers.items()
         )

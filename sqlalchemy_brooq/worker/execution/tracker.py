@@ -20,7 +20,6 @@ from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Stage, outcome_of
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 _MAX_CHUNK_CHARS: Final = 2**23
 """The total length of the JSON results, in characters, at which a chunk of outcomes is full."""
@@ -41,8 +40,8 @@ class AttemptTracker:
         self,
         worker: str,
         reporter: EventReporter,
-        dispatcher: Wakeup,
-        resolver: Wakeup,
+        dispatcher: threading.Event,
+        resolver: threading.Event,
         limited: LimitedTopics,
     ) -> None:
         self.worker = worker
@@ -129,7 +128,7 @@ class AttemptTracker:
 class OutcomeBuffer:
     """A queue of attempts whose outcomes are waiting to be written. Only the dispatcher takes them out."""
 
-    def __init__(self, dispatcher: Wakeup) -> None:
+    def __init__(self, dispatcher: threading.Event) -> None:
         self._dispatcher = dispatcher
         self._ready: deque[Attempt] = deque()
         self._delayed: list[tuple[float, Attempt]] = []
@@ -144,7 +143,8 @@ class OutcomeBuffer:
 
     def wake_dispatcher(self) -> None:
         """Start the dispatcher's next iteration now, or right after the current one."""
-        self._dispatcher.set()
+        if not self._dispatcher.is_set():  # called for every job, and is_set() takes no lock
+            self._dispatcher.set()
 
     def put_back(self, attempts: Iterable[Attempt], *, delay: float = 0.0) -> None:
         """Retry writing the outcomes of *attempts* after *delay* seconds."""

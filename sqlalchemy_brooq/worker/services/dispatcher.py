@@ -32,7 +32,6 @@ from sqlalchemy_brooq.worker.store import (
     JobStore,
     Settlement,
 )
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 SETTLE_DELAY: Final = 0.1
 """Seconds for which the dispatcher pauses after a claim, as long as prefetched jobs keep the slots busy.
@@ -67,7 +66,7 @@ class Dispatcher(Service):
         planner: ClaimPlanner,
         tracker: AttemptTracker,
         executor: Executor,
-        wakeup: Wakeup,
+        wakeup: threading.Event,
     ) -> None:
         super().__init__(wakeup)
         self.period = planner.poll_interval * JITTER

@@ -21,6 +21,7 @@ Every worker runs a resolver. None of them waits for a lock; a locked job is tri
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -41,7 +42,6 @@ from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, ChunkSize, RejectionLog, Service, ServiceConnection
 from sqlalchemy_brooq.worker.services.hooks import HookEnqueuer
 from sqlalchemy_brooq.worker.services.messages import MessageKey, MessageResolver
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CHUNK_SIZE: Final = 200
 """Blocked jobs per transaction."""
@@ -170,7 +170,7 @@ class Resolver(Service):
         config: Config,
         reporter: EventReporter,
         on_ready: Callable[[], None],
-        wakeup: Wakeup | None = None,
+        wakeup: threading.Event | None = None,
     ) -> None:
         super().__init__(wakeup)
         self._connection = connection

@@ -27,7 +27,6 @@ from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.execution.runner import Runner
 from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.threads import brooq_threads, fail_thread_start
 from tests.support.waiting import WAIT_TIMEOUT
 
@@ -66,7 +65,9 @@ async def unreachable_handler(_: brooq.Claim) -> None:
 def test_all_waiting_jobs_are_released_when_loop_is_closed() -> None:
     loop = asyncio.new_event_loop()
     loop.close()
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), Wakeup(), Wakeup(), LimitedTopics())
+    tracker = AttemptTracker(
+        "w", EventReporter(Metrics(CollectorRegistry())), threading.Event(), threading.Event(), LimitedTopics()
+    )
     runner = Runner(tracker, cast(Any, None), None, None, cast(Any, None))
     executor = Executor(tracker, runner, HandlerLoop(loop), slots=1, prefetch=Prefetch(3000))
     handler = Handler("t", unreachable_handler, HandlerOptions().resolve(Config()), is_async=True)

@@ -27,7 +27,6 @@ from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.services.leases import Heartbeat
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import START, Backlog, DispatchResult, JobStore, ReapedJob, SearchResult
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 from tests.support.handlers import BlockingHandler
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.stores import claim as claim_jobs
@@ -67,7 +66,9 @@ def test_local_deadline_counts_from_before_the_renewal(engine: Engine, store: Jo
     (claimed,) = claim_jobs(store)
     handler = Handler("t", print, HandlerOptions().resolve(brooq.Config()), is_async=False)
     attempt = Attempt(claimed, handler, lease_end=0.0)
-    tracker = AttemptTracker("w1", EventReporter(Metrics(CollectorRegistry())), Wakeup(), Wakeup(), LimitedTopics())
+    tracker = AttemptTracker(
+        "w1", EventReporter(Metrics(CollectorRegistry())), threading.Event(), threading.Event(), LimitedTopics()
+    )
     tracker.add([attempt])
     sent_at: list[float] = []
     event.listen(engine, "before_cursor_execute", lambda *_: sent_at.append(time.monotonic()))
@@ -225,8 +226,10 @@ class FakeStore:
 
 def test_shutdown_runs_final_orphan_search() -> None:
     """The server may have committed the claim since the last search, and the next one is due in seconds."""
-    wakeup, store = Wakeup(), FakeStore()
-    tracker = AttemptTracker("w", EventReporter(Metrics(CollectorRegistry())), wakeup, Wakeup(), LimitedTopics())
+    wakeup, store = threading.Event(), FakeStore()
+    tracker = AttemptTracker(
+        "w", EventReporter(Metrics(CollectorRegistry())), wakeup, threading.Event(), LimitedTopics()
+    )
     executor = Executor(tracker, cast(Any, None), HandlerLoop(), slots=10)
     planner = ClaimPlanner(["t"], LimitedTopics(), executor.prefetch, 1.0)
     dispatcher = Dispatcher(cast(JobStore, store), {}, planner, tracker, executor, wakeup)
