@@ -10,6 +10,7 @@ import asyncio
 import math
 import os
 import secrets
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -65,7 +66,6 @@ from sqlalchemy_brooq.worker.store import (
     Overrides,
     Settlement,
 )
-from sqlalchemy_brooq.worker.wakeup import Wakeup
 
 CRASHED: Final = "crashed"
 BATCHES_PER_ATTEMPT: Final = 100
@@ -117,7 +117,7 @@ class InlineWorker:
         shared: The test's connection, to which the queue's engine is routed.
         run_coroutine: Runs a coroutine to completion.
         hook: Wraps each attempt, to inject faults.
-        topics: The only topics whose jobs it claims; by default, all.
+        topics: The only topics whose jobs it claims; ``None`` for all.
         check_lifespans: Raises if a lifespan has ended early. It is called before each job.
     """
 
@@ -127,8 +127,8 @@ class InlineWorker:
         shared: SharedConnection,
         run_coroutine: Callable[[Any], None],
         hook: AttemptHook,
-        topics: Collection[str] | None = None,
-        check_lifespans: Callable[[], None] = lambda: None,
+        topics: Collection[str] | None,
+        check_lifespans: Callable[[], None],
     ) -> None:
         self._check_lifespans = check_lifespans
         self.engine = sync_engine(queue_state(queue).database.engine)
@@ -146,8 +146,8 @@ class InlineWorker:
         name = f"test:{os.getpid()}:{secrets.token_hex(4)}"
         handlers, lease = queue_state(queue).registry.handlers, queue.config.lease
         self._reporter = _RecordingReporter(queue, shared)
-        wakeup = Wakeup()  # no thread waits for it
-        self.tracker = AttemptTracker(name, self._reporter, wakeup, Wakeup(), LimitedTopics())
+        wakeup = threading.Event()  # no thread waits for it
+        self.tracker = AttemptTracker(name, self._reporter, wakeup, threading.Event(), LimitedTopics())
         self._connection = _InlineConnection(self.engine)
         self._store = _InlineStore(self._connection, name, lease, math.inf, json_deserializer(self.engine.dialect))
         self._store.older = self._older = set(shared.older.open_ids)
@@ -408,7 +408,8 @@ class _InlineStore(JobStore):
     def settle_and_claim(self, settlements: Sequence[Settlement], request: ClaimRequest | None) -> DispatchResult:
         if self.job_id is None or request is None:
             return super().settle_and_claim(settlements, request)
-        return self.claim_job(self.job_id)
+        rows = self.execute(claim_sql.claim_one(ready=False), worker=self._worker, lease=self.lease, job_id=self.job_id)
+        return DispatchResult((), *self._load_claims(rows))
 
     def execute(self, statement: Executable, /, **parameters: Any) -> Rows:
         """Run *statement*, hiding the `older` jobs from searches and ordinary claims.
