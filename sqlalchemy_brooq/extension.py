@@ -24,6 +24,7 @@ from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.errors import format_error, is_transient
+from sqlalchemy_brooq.db.sockets import SocketHandle
 from sqlalchemy_brooq.db.sql.steps import renewed_attempts, update_unfinished
 from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import ConfigError, MaxExecutionExceeded, PreserveAttempt
@@ -50,6 +51,7 @@ __all__ = [
     "InterruptibleThread",
     "Producer",
     "RunningJob",
+    "SocketHandle",
     "ThreadFuture",
     "Topic",
     "format_error",

@@ -194,6 +194,7 @@ class Database:
             bind = session.bind.engine
         level = (
             engine.get_execution_options().get("isolation_level")
+            or getattr(session, "execution_options", {}).get("isolation_level")  # since SQLAlchemy 2.1
             or bind.get_execution_options().get("isolation_level")
             or compat.engine_isolation_level(bind.dialect)
         )

@@ -15,7 +15,7 @@ from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT, LoginHistory, limit_connect
 from sqlalchemy_brooq.db.errors import is_row_rejected, standard_errors
-from sqlalchemy_brooq.db.settings import CHECKS_CLIENT, adapt_to_pooler, configure_session, end_with_client
+from sqlalchemy_brooq.db.settings import CHECKS_CLIENT, adapt_to_pooler, configure_session, set_local_client_check
 from sqlalchemy_brooq.db.sockets import SocketHandle
 from sqlalchemy_brooq.db.sql.catalog import HAS_CITUS, describe_session
 from sqlalchemy_brooq.db.sql.common import CLIENT_CHECK_INTERVAL, limit_statements
@@ -252,7 +252,7 @@ class PrivateConnection:
         connection = connection.execution_options(isolation_level=READ_COMMITTED)
         with connection.begin():
             session = connection.execute(describe_session()).one()
-            end_with_client(connection)
+            set_local_client_check(connection)
             if self._generic_plans and self.is_direct:
                 settings = (func.set_config(*pair, False) for pair in _GENERIC_PLAN_SETTINGS.items())
                 # Citus needs the parameter values to plan a statement that it splits up.

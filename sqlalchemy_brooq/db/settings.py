@@ -16,8 +16,8 @@ from sqlalchemy_brooq.util.compat import has_application_listener
 
 CHECKS_CLIENT: Final = "brooq_checks_client"
 """The key in a connection's ``info`` that says whether ``client_connection_check_interval`` can be set on it."""
-_CLIENT_CHECKS_ENABLED: Final = "brooq_client_checks_enabled"
-"""The key in a connection's ``info`` that holds the result of `enable_client_checks`."""
+_HAS_SESSION_CHECK: Final = "brooq_has_session_check"
+"""The key in a connection's ``info`` that holds the result of `set_session_client_check`."""
 
 
 def configure_session(driver_connection: Any, _record: object = None) -> None:
@@ -35,7 +35,7 @@ def configure_session(driver_connection: Any, _record: object = None) -> None:
     driver_connection.commit()
 
 
-def end_with_client(connection: Connection) -> None:
+def set_local_client_check(connection: Connection) -> None:
     """Make the server end the current transaction when the client disconnects, even in the middle of a statement.
 
     This sets ``client_connection_check_interval`` for the transaction. Without it, the server notices a disconnect only
@@ -62,11 +62,13 @@ def end_with_client(connection: Connection) -> None:
         cursor.execute("RELEASE SAVEPOINT brooq_client_check")
 
 
-def enable_client_checks(connection: Connection, timeout: SocketTimeout) -> bool:
+def set_session_client_check(connection: Connection, timeout: SocketTimeout) -> bool:
     """Set ``client_connection_check_interval`` for the session of the idle *connection*, and return whether it is set.
 
-    This saves each later transaction the round trip of `end_with_client`. The interval is not set behind a pooler,
-    where it would reach other clients; if the application has set its own; or if a listener of the pool might reset it.
+    This saves each later transaction the round trip of `set_local_client_check`. The interval is not set behind a
+    pooler, where it would reach other clients; if the application has set its own; or if a listener of the pool might
+    reset it.
+
     Only the first call for each pooled connection contacts the server, and *timeout* limits that call.
     """
     pool = connection.engine.pool
@@ -74,7 +76,7 @@ def enable_client_checks(connection: Connection, timeout: SocketTimeout) -> bool
         return False
     if any(has_application_listener(pool, name) for name in ("checkout", "checkin", "reset")):
         return False
-    if _CLIENT_CHECKS_ENABLED not in connection.info:
+    if _HAS_SESSION_CHECK not in connection.info:
         driver: Any = connection.connection.driver_connection
         interval = f"{CLIENT_CHECK_INTERVAL}ms"
         try:
@@ -87,8 +89,8 @@ def enable_client_checks(connection: Connection, timeout: SocketTimeout) -> bool
             if error.connection_invalidated:
                 raise
             is_set = False  # the server cannot check its clients
-        connection.info[_CLIENT_CHECKS_ENABLED] = is_set
-    return bool(connection.info[_CLIENT_CHECKS_ENABLED])
+        connection.info[_HAS_SESSION_CHECK] = is_set
+    return bool(connection.info[_HAS_SESSION_CHECK])
 
 
 def is_direct(connection: Connection) -> bool:
@@ -99,6 +101,11 @@ def is_direct(connection: Connection) -> bool:
     return bool(
         connection.scalar(select(func.pg_backend_pid())) == _reported_pid(connection.connection.driver_connection)
     )
+
+
+def is_known_as_direct(connection: Connection) -> bool:
+    """Return whether `set_session_client_check` has found that *connection* leads to no pooler. Sends no query."""
+    return bool(connection.info.get(_HAS_SESSION_CHECK))
 
 
 def adapt_to_pooler(dbapi_connection: Any, entry: ConnectionPoolEntry | PoolProxiedConnection) -> bool:

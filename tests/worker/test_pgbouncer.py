@@ -23,7 +23,7 @@ from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.worker.claiming import search
 from tests.support.commands import run_every_feature
 from tests.support.pgbouncer import PooledServer, needs_pgbouncer, pgbouncer
-from tests.support.queues import MakeQueue, all_settled, count_by_state, create_probe_table
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import eventually, job_row
 
 pytestmark = [pytest.mark.slow, needs_pgbouncer]
@@ -249,6 +249,22 @@ def test_listen_falls_back_to_polling(
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
     assert_no_session_state(pooled, begin)
     assert "connected to a pooler, so it polls" in caplog.text
+
+
+def test_read_only_server_is_retried(make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]) -> None:
+    """A pooler does not report that its server is read-only, so the worker must not blame the task."""
+    queue = make_queue(make_engine())
+
+    @queue.handler("t", transactional=True, max_attempts=2)
+    def handle(claim: brooq.Claim, session: Session) -> None:
+        if claim.attempt == 1:
+            session.execute(text("SET TRANSACTION READ ONLY"))
+
+    add_jobs(engine, brooq.Job("t"))
+    with queue:
+        eventually(all_settled(engine))
+
+    assert count_by_state(engine) == {"done": 1}
 
 
 def test_migration_uses_no_session_state() -> None:

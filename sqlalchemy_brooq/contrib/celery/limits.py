@@ -12,14 +12,23 @@ from fractions import Fraction
 from typing import Any, Final, TypeVar
 
 from celery.exceptions import SoftTimeLimitExceeded
+from sqlalchemy import Pool, event
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.extension import InterruptibleThread
+from sqlalchemy_brooq.extension import InterruptibleThread, SocketHandle
 
 _T = TypeVar("_T")
 
 _MAX_RATE_PERIOD: Final = 10**6
 """The longest period of a converted rate, in seconds."""
+_UNWIND_TIMEOUT: Final = 1.0
+"""Seconds that a task has after its hard limit to return its database connections, before they are aborted."""
+
+_limited_threads: Final[set[int]] = set()
+"""The IDs of the threads that are running a task with a hard limit."""
+_checked_out: Final[dict[ConnectionPoolEntry, tuple[int, SocketHandle]]] = {}
+"""The thread ID and the socket of each connection that one of these tasks has taken from any SQLAlchemy pool."""
 
 
 class HardLimitReached(BaseException):
@@ -35,18 +44,29 @@ def call_within_limits(
     """Call *function*, and raise ``SoftTimeLimitExceeded`` in it after *soft* seconds.
 
     After *hard* seconds, another thread calls *on_hard_limit* with a function that raises `HardLimitReached` in
-    *function*. A thread that is blocked outside Python gets these exceptions only when its call returns.
+    *function*. A thread that is blocked outside Python gets these exceptions only when its call returns. The database
+    connections that *function* still has after that are aborted: its locks would block the application, and the other
+    tasks for which the process waits before it exits.
 
     This is not a context manager: an exception in its ``__exit__`` would leave the other limit to hit the next job.
     """
     if not (hard or soft):
         return function()
-    thread = InterruptibleThread()
+    thread, thread_id = InterruptibleThread(), threading.get_ident()
+    has_unwound = threading.Event()
+
+    def kill() -> None:
+        on_hard_limit(lambda: thread.throw(HardLimitReached()))
+        has_unwound.wait(_UNWIND_TIMEOUT)
+        for socket in _take_sockets(thread_id):
+            socket.abort()
+
     timers = []
     if soft:
         timers.append(threading.Timer(soft, thread.throw, [SoftTimeLimitExceeded()]))
     if hard:
-        timers.append(threading.Timer(hard, on_hard_limit, [lambda: thread.throw(HardLimitReached())]))
+        timers.append(threading.Timer(hard, kill))
+        _limited_threads.add(thread_id)
     try:
         for timer in timers:
             timer.name, timer.daemon = "brooq-time-limit", True
@@ -55,10 +75,33 @@ def call_within_limits(
     finally:
         thread.accepts_exceptions = False
         thread.discard_pending()
+        _limited_threads.discard(thread_id)
+        has_unwound.set()
         for timer in timers:
             timer.cancel()
         for timer in filter(threading.Thread.is_alive, timers):
             timer.join()  # so that the caller sees the effect of on_hard_limit
+        for socket in _take_sockets(thread_id):
+            socket.close()
+
+
+def _take_sockets(thread_id: int) -> list[SocketHandle]:
+    """Return the sockets of the connections that the task in that thread has checked out, and stop tracking them."""
+    entries = [entry for entry, (owner, _) in _checked_out.copy().items() if owner == thread_id]
+    return [found[1] for entry in entries if (found := _checked_out.pop(entry, None))]
+
+
+@event.listens_for(Pool, "checkout")
+def _track_connection(_dbapi_connection: Any, entry: ConnectionPoolEntry, _proxy: Any) -> None:
+    if (thread_id := threading.get_ident()) in _limited_threads:
+        _forget_connection(None, entry)  # the event repeats if the pool has to reconnect
+        _checked_out[entry] = thread_id, SocketHandle(entry.driver_connection)
+
+
+@event.listens_for(Pool, "checkin")
+def _forget_connection(_dbapi_connection: Any, entry: ConnectionPoolEntry) -> None:
+    if found := _checked_out.pop(entry, None):
+        found[1].close()
 
 
 def rate_limit(task: Any) -> str | None:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import kombu.exceptions
-from sqlalchemy.exc import OperationalError
+from sqlalchemy.exc import InternalError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
@@ -176,7 +176,7 @@ class Sender:
     def _commit(self, job: brooq.Job) -> None:
         try:
             self._producer.enqueue(job)
-        except OperationalError as error:
+        except (OperationalError, InternalError) as error:  # the second comes from a read-only former primary
             # Callers catch this class for an outage of the broker. The text of the cause would quote the arguments.
             raise kombu.exceptions.OperationalError(extension.format_error(error)) from None
 

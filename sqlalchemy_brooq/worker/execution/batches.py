@@ -30,7 +30,7 @@ from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.orm.session import get_state
 from sqlalchemy_brooq.states import Progress
 from sqlalchemy_brooq.util import short_repr
-from sqlalchemy_brooq.worker.execution.settings import explain_changed_settings
+from sqlalchemy_brooq.worker.execution.misuse import explain_changed_settings
 
 LOAD_CURSOR: Final = load_cursor()
 SAVE_CURSOR: Final = save_cursor()
@@ -164,7 +164,7 @@ class AttemptBatch:
         return keys, rows
 
     def _load_cursor(self, key: str) -> BatchCursor:
-        with explain_changed_settings(self._claim):
+        with explain_changed_settings(self._claim, self._connection):
             stored = self._connection.scalar(LOAD_CURSOR, {"job_id": self._claim.id})
         cursor = BatchCursor(key) if stored is None else BatchCursor(**json.loads(stored))
         if cursor.key != key:

@@ -11,7 +11,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 
 from sqlalchemy_brooq.db.connecting import check_out
 from sqlalchemy_brooq.db.errors import IN_FAILED_TRANSACTION, format_error, sqlstate, standard_errors
-from sqlalchemy_brooq.db.settings import enable_client_checks, end_with_client
+from sqlalchemy_brooq.db.settings import set_local_client_check, set_session_client_check
 from sqlalchemy_brooq.db.sockets import SocketHandle, SocketTimeout
 from sqlalchemy_brooq.db.sql.catalog import has_written
 from sqlalchemy_brooq.db.switchover import watch_for_switchover
@@ -54,7 +54,7 @@ class GuardedSession:
         self._is_broken = False
         """Whether the connection was aborted or is in an unknown state, so that it must not return to the pool."""
         self._needs_client_check = True
-        """Whether the transaction's next statement has to be preceded by `end_with_client`."""
+        """Whether the transaction's next statement has to be preceded by `set_local_client_check`."""
         self._refusal: str | None = None
         """The message of the first refused commit or write. The application may have caught that error."""
         self._connections: list[Connection] = []
@@ -71,7 +71,7 @@ class GuardedSession:
             if isinstance(bind := self.session.get_bind(**arguments), Engine):
                 # The session then uses this connection whenever it needs one from that engine.
                 arguments["bind"] = self._checked_out = check_out(bind, ping_timeout)
-                self._needs_client_check = not enable_client_checks(self._checked_out, ping_timeout)
+                self._needs_client_check = not set_session_client_check(self._checked_out, ping_timeout)
         connection = self.session.connection(arguments, execution_options={"isolation_level": READ_COMMITTED})
         self._session_transaction = self.session.get_transaction()
         self._transaction = connection.get_transaction()
@@ -154,7 +154,7 @@ class GuardedSession:
                 self._binds_to_check.append(connection)
 
     def set_client_check(self) -> None:
-        """Call `end_with_client` if the transaction still needs it.
+        """Call `set_local_client_check` if the transaction still needs it.
 
         This waits for the first statement. Opening the transaction earlier would leave it idle during the handler's
         other work, and occupy a connection of a pooler.
@@ -162,7 +162,7 @@ class GuardedSession:
         if self._needs_client_check:
             self._needs_client_check = False
             try:
-                end_with_client(self.connection)
+                set_local_client_check(self.connection)
             except BaseException:
                 self._is_broken = True
                 raise

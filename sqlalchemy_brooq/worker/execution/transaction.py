@@ -36,7 +36,7 @@ from sqlalchemy_brooq.worker import store
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Stage
 from sqlalchemy_brooq.worker.execution.batches import AttemptBatch
 from sqlalchemy_brooq.worker.execution.guard import GuardedSession
-from sqlalchemy_brooq.worker.execution.settings import explain_changed_settings
+from sqlalchemy_brooq.worker.execution.misuse import explain_changed_settings
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 
 T = TypeVar("T")
@@ -190,7 +190,7 @@ class AttemptTransaction:
         jobs = _chained_jobs(self._claim)
         if jobs:
             session.flush()  # outside the next block, which would blame the handler's SQL errors on its settings
-            with explain_changed_settings(self._claim):
+            with explain_changed_settings(self._claim, self._guarded.connection):
                 if any(map(conflict_key, jobs)):
                     self._enqueue_keyed(jobs)
                 else:
@@ -233,7 +233,7 @@ class AttemptTransaction:
         Return False if another transaction has locked the job's row, so that the caller has to try again.
         """
         attempt, claim, connection = self._attempt, self._claim, self._guarded.connection
-        with explain_changed_settings(claim):
+        with explain_changed_settings(claim, connection):
             if outcome is SUCCESS and store.mark_done(connection, claim):
                 written, wakes_resolver = True, False
             else:

@@ -22,7 +22,7 @@ from celery.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
-from sqlalchemy import Engine
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -182,3 +182,29 @@ def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, c
     assert states(engine)[:2] == ["done", "dead"]
     assert str(committed_jobs(engine)[1].last_error).startswith("TimeLimitExceeded")
     assert len(failures) == 1
+
+
+@pytest.mark.parametrize("is_blocked", [pytest.param(False, marks=pytest.mark.extended), True])
+def test_time_limit_releases_locks(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, is_blocked: bool) -> None:
+    if is_blocked and sys.gettrace() and sys.version_info < (3, 12):
+        pytest.skip("in Python 3.11, traced threads stall while an exception is pending for a blocked thread")
+    app = make_app(make_queue(engine))
+    lock = text("SELECT pg_try_advisory_xact_lock(1)")
+    session, is_locked, release = Session(engine), threading.Event(), threading.Event()
+
+    @app.task(time_limit=1)
+    def hold() -> None:
+        assert session.scalar(lock)
+        is_locked.set()
+        if is_blocked:
+            release.wait(WAIT_TIMEOUT * 2)
+        spin()
+
+    hold.delay()
+    with app.register_tasks(), engine.connect() as other:
+        try:
+            eventually(is_locked.is_set)
+            eventually(lambda: other.scalar(lock))
+        finally:
+            release.set()
+            session.invalidate()

@@ -10,7 +10,7 @@ from typing import Any
 import celery
 import pytest
 from kombu.exceptions import OperationalError
-from sqlalchemy import URL, Engine, create_engine, event, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -53,6 +53,16 @@ def test_outage_raises_the_error_of_a_broker(make_app: MakeApp) -> None:
 
     with pytest.raises(OperationalError):
         app.send_task("a")
+
+
+def test_read_only_server_is_an_outage(make_app: MakeApp, engine: Engine) -> None:
+    options = {"options": "-cdefault_transaction_read_only=on"}
+    app = make_app(brooq.Queue(create_engine(engine.url, poolclass=NullPool, connect_args=options)))
+
+    with pytest.raises(OperationalError) as raised:
+        app.send_task("a", ["hunter2"])
+
+    assert "hunter2" not in str(raised.value)
 
 
 @pytest.mark.parametrize("is_scoped", [False, pytest.param(True, marks=pytest.mark.extended)])

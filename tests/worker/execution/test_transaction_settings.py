@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+import sqlalchemy
 from sqlalchemy import Engine, NullPool, create_engine, text
 from sqlalchemy.orm import Session, sessionmaker
 
@@ -52,6 +53,16 @@ def test_strict_isolation_must_be_accepted(engine: Engine, make_queue: MakeQueue
     assert ACCEPT in str(raised.value)
     findings = run_checks(application, transactional=[queue_state(each).database for each in (refused, accepted)])
     assert [finding.level for finding in findings if ACCEPT in "".join(finding.advice)] == [Level.PROBLEM]
+
+
+@pytest.mark.skipif(sqlalchemy.__version__.startswith("2.0."), reason="sessions have execution options since 2.1")
+def test_strict_isolation_of_sessions_is_refused(engine: Engine, make_queue: MakeQueue) -> None:
+    sessions = sessionmaker(engine, execution_options={"isolation_level": "SERIALIZABLE"})
+    queue = make_queue(engine, options={"session_factory": sessions})
+    queue.register("t", lambda claim, session: None, transactional=True)
+
+    with pytest.raises(brooq.LifecycleError, match="default isolation level"):
+        queue.start()
 
 
 def test_changed_setting_is_restored_or_fails_at_once(engine: Engine, make_queue: MakeQueue) -> None:

@@ -6,6 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from typing import Final
 
+from sqlalchemy import Connection
+
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.db.errors import (
     INSUFFICIENT_PRIVILEGE,
@@ -14,6 +16,7 @@ from sqlalchemy_brooq.db.errors import (
     is_from_function,
     sqlstate,
 )
+from sqlalchemy_brooq.db.settings import is_known_as_direct
 from sqlalchemy_brooq.errors import TransactionMisused, mark_misuse, related_exceptions
 
 _ADVICE: Final = {
@@ -31,18 +34,24 @@ _ADVICE: Final = {
 
 
 @contextlib.contextmanager
-def explain_changed_settings(claim: Claim) -> Iterator[None]:
+def explain_changed_settings(claim: Claim, connection: Connection) -> Iterator[None]:
     """Raise `TransactionMisused` if the worker's statements in the block fail because of a setting such as the role.
 
     Every attempt would fail in the same way. Resetting the settings instead would cost each job a round trip, and
     deferred triggers would no longer run with the handler's role.
+
+    A read-only transaction is the handler's doing only if the server is not read-only. A pooler does not report that,
+    so behind one this error propagates, and the job is retried.
     """
+    is_direct = is_known_as_direct(connection)
     try:
         yield
     except Exception as error:
-        if not claim_state(claim).met_read_only_server:
-            for cause in related_exceptions(error):
-                if (advice := _ADVICE.get(sqlstate(cause) or "")) and not is_from_function(cause):
-                    message = f"the worker cannot use the queue's tables in the task's transaction: {advice}"
-                    raise mark_misuse(TransactionMisused(message)) from error
+        for cause in related_exceptions(error):
+            code = sqlstate(cause) or ""
+            if code == READ_ONLY_TRANSACTION and (claim_state(claim).met_read_only_server or not is_direct):
+                raise
+            if code in _ADVICE and not is_from_function(cause):
+                message = f"the worker cannot use the queue's tables in the task's transaction: {_ADVICE[code]}"
+                raise mark_misuse(TransactionMisused(message)) from error
         raise
