@@ -26,11 +26,7 @@ from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 
 # For subprocesses. In this process, pytest's "filterwarnings" turns every warning into an error.
-# Pyramid imports cgi and pkg_resources, and Sentry imports Pyramid if it is installed.
-DEPRECATIONS_ARE_ERRORS: Final = (
-    "error::DeprecationWarning,error::PendingDeprecationWarning,ignore:'cgi' is deprecated,"
-    "ignore:pkg_resources is deprecated,ignore:Deprecated call to `pkg_resources"
-)
+DEPRECATIONS_ARE_ERRORS: Final = "error::DeprecationWarning,error::PendingDeprecationWarning"
 EXCLUDED_TIERS: Final = {
     "not extended and not slow": ("extended", "slow"),
     "extended and not slow": ("slow",),
