@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -124,11 +125,9 @@ def test_write_after_a_failed_flush_is_retried(engine: Engine, queue: brooq.Queu
         if session.get(Tag, "new") is None:
             with Session(engine) as other, other.begin():
                 other.add(Tag(name="new"))
-            try:
-                session.add(Tag(name="new"))
+            session.add(Tag(name="new"))
+            with contextlib.suppress(IntegrityError):
                 session.flush()
-            except IntegrityError:
-                session.rollback()
         session.execute(text("DELETE FROM tag"))
 
     (job_id,) = add_jobs(engine, get_or_create.job())
