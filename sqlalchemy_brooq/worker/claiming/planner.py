@@ -230,9 +230,14 @@ class ClaimPlanner:
             return _Plan(_State.NOTIFIED if self._can_claim_before_search(capacity) else _State.IDLE)
         # Offer the slots that the latest claim left empty to the other backlogs first. Otherwise a limited topic with
         # very short jobs, which is always due for another claim, would starve them.
-        if self._is_refill(candidates) and not self._next_in_line.issuperset(candidates):
+        if self._is_refill(candidates):
+            top_priority = candidates[0].priority
             candidates = [each for each in candidates if each in self._next_in_line]
-            capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
+            # Within a priority, topics without limits come first. They would otherwise wait for one claim per limited
+            # topic, each of which may start only a single job.
+            candidates.sort(key=lambda each: (-each.priority, each.topic in self._limited))
+            if candidates[0].priority < top_priority:
+                capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
         limited = next((each for each in candidates if each.topic in self._limited), None)
         if limited == candidates[0]:  # prefetch nothing, or the limited topic might never get a slot
             want = min(capacity.room(), capacity.room_for(limited.topic, self._limited), MAX_LIMITED_CHUNK_SIZE)

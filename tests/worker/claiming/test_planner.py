@@ -16,9 +16,11 @@ from uuid import UUID
 import pytest
 
 from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.config import Config
+from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.producer.notify import THROTTLE_INTERVAL
 from sqlalchemy_brooq.worker.claiming import planner as planner_module
-from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic, LimitedTopics
 from sqlalchemy_brooq.worker.claiming.planner import Capacity, ClaimPlanner
 from sqlalchemy_brooq.worker.claiming.prefetch import Prefetch
 from sqlalchemy_brooq.worker.store import Backlog, ClaimRequest, SearchResult
@@ -243,6 +245,26 @@ def test_urgent_backlog_does_not_starve_the_others_while_slots_are_free(urgent_j
         asked.append(request.branches[0].backlog)
 
     assert asked == [urgent, other]
+
+
+def test_unlimited_topic_is_claimed_between_limited_topics() -> None:
+    options = HandlerOptions(rate_limit="10/s").resolve(Config())
+    limited = LimitedTopics(LimitedTopic(name, options) for name in "ab")
+    result = SearchResult({Backlog(0, name): position(n) for n, name in enumerate("abu")}, (), START, 0.0, {})
+    store: Any = SimpleNamespace(search=lambda *_: result)
+    planner, asked = ClaimPlanner("abu", limited, Prefetch(90), 1.0), []
+    planner.search(store, FREE, time.monotonic())
+    for name in "ab":
+        limited.end_claim(name, again=True)
+
+    for _ in range(3):
+        request = planner.take(FREE, time.monotonic())
+        assert request is not None
+        topic = request.branches[0].backlog.topic
+        planner.done(request, [make_claim(0, topic)] * (1 if request.limited else request.want))
+        asked.append((topic, request.want))
+
+    assert asked == [("a", 10), ("u", 100), ("b", 10)]
 
 
 def test_stop_waits_for_claim_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
