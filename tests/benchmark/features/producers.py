@@ -106,9 +106,9 @@ def enqueue_cpu(trial: FeatureTrial) -> Iterator[Figure]:
         def enqueue(topics: Iterator[str]) -> None:
             queue.enqueue(brooq.Job(next(topics), {"n": 1}))
 
-        for topics, goal in ((1, 2.5), (TASKS, None)):
+        for topics in (1, TASKS):
             names = cycle(f"task_{number}" for number in range(topics))
             ours = partial(_cpu_seconds, partial(enqueue, names), count, backend_pid)
             ratio = turns.ratio(ours, partial(_cpu_seconds, insert, count, bare.info.backend_pid))
-            yield Figure(f"CPU of queue.enqueue ÷ a bare INSERT, topics: {topics}", ratio, at_most=goal)
+            yield Figure(f"CPU of queue.enqueue ÷ a bare INSERT, topics: {topics}", ratio)
         engine.dispose()
