@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from io import StringIO
@@ -86,7 +86,7 @@ def migrate(
     Concurrent calls wait for each other. A table that the application's own alembic migrations created is left
     unchanged, and the result says so. The same goes for a newer table that is compatible with this version. The table
     is created in the schema that ``set_schema``, the engine's ``schema_translate_map`` or its ``search_path`` selects,
-    which must exist. Behind a pooler, the call needs two connections.
+    which must exist. Behind a pooler, the upgrade of an existing table needs two connections.
 
     Args:
         database: An ``Engine`` or a URL.
@@ -239,7 +239,12 @@ def _get_engine(database: Engine | URL | str) -> Engine:
 
 @contextmanager
 def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Iterator[Connection]:
-    """Yield a connection that holds the advisory lock and has no open transaction.
+    """Yield a connection, and hold the advisory lock until the block ends.
+
+    Behind a pooler, a session-level lock would pass to other clients, so a transaction holds the lock. That is the
+    transaction of the yielded connection, which commits after the block. An upgrade may have to commit earlier, to
+    build indexes concurrently, so a second connection holds its lock. Then, and without a pooler, the yielded
+    connection has no open transaction.
 
     The lock is polled. A session that waits in ``pg_advisory_lock()`` holds a snapshot, and would deadlock with a
     ``CREATE INDEX CONCURRENTLY`` in the running migration.
@@ -248,14 +253,15 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
     with standard_errors(engine.dialect), engine.connect() as connection:
         connection.execution_options(isolation_level=READ_COMMITTED)  # AUTOCOMMIT could leave half a migration
         if not is_direct(connection):
-            # Behind a pooler, a session-level lock would pass to other clients. So a transaction on a second
-            # connection holds the lock.
             connection.commit()
-            with engine.connect().execution_options(isolation_level=READ_COMMITTED) as holder:
+            is_upgrade = _read_state(connection).status is SchemaStatus.OLDER
+            with engine.connect() if is_upgrade else nullcontext(connection) as holder:
+                holder.execution_options(isolation_level=READ_COMMITTED)
                 _wait_for_lock(holder, timeout, local=True)
                 # Unlike a SELECT, a SET leaves no snapshot for CREATE INDEX CONCURRENTLY to wait for.
                 holder.exec_driver_sql("SET LOCAL idle_in_transaction_session_timeout = 0")
                 yield connection
+                holder.commit()
             return
         _wait_for_lock(connection, timeout, local=False)
         # Limit the lock waits of statements outside the migration's transaction too. Zero would disable the timeout.
@@ -293,8 +299,13 @@ def _blocked_error(connection: Connection, reason: str, holders: sa.Executable, 
     )
 
 
+def _begin(connection: Connection) -> sa.Transaction:
+    """Begin a transaction, or a savepoint if *connection* is in the transaction that holds the advisory lock."""
+    return connection.begin_nested() if connection.in_transaction() else connection.begin()
+
+
 def _read_state(connection: Connection) -> SchemaState:
-    with connection.begin():
+    with _begin(connection):
         return schema_state(connection, creation_schema(connection))
 
 
@@ -302,7 +313,7 @@ def _read_recorded_revision(connection: Connection, state: SchemaState) -> str |
     """Return the revision in the version table."""
     from alembic.migration import MigrationContext
 
-    with connection.begin():
+    with _begin(connection):
         options = {"version_table": VERSION_TABLE, "version_table_schema": state.schema}
         return MigrationContext.configure(connection, opts=options).get_current_revision()
 
@@ -321,7 +332,7 @@ def _check_state(state: SchemaState, recorded: str | None) -> None:
 def _check_no_table_is_hidden(connection: Connection, state: SchemaState) -> None:
     if translated_schema(connection) is not None:
         return  # the schema was chosen explicitly
-    with connection.begin():
+    with _begin(connection):
         other = connection.scalar(catalog_sql.visible_schema())
         if other is not None and schema_state(connection, other).revision is not None:
             raise SchemaMismatch(
@@ -338,7 +349,8 @@ def _try_migrate(connection: Connection, state: SchemaState, target: str, deadli
     config = alembic_config(connection=connection, schema=state.schema, lock_timeout=timedelta(seconds=wait))
     run = command.upgrade if revision_index(target) > revision_index(state.revision) else command.downgrade
     try:
-        with _alembic_lock:
+        # Alembic begins its own transaction, unless there is one. That one has to survive a timeout.
+        with _alembic_lock, connection.begin_nested() if connection.in_transaction() else nullcontext():
             run(config, target)
         if target == BASE:
             _drop_version_table(connection, state)
@@ -350,5 +362,5 @@ def _try_migrate(connection: Connection, state: SchemaState, target: str, deadli
 
 
 def _drop_version_table(connection: Connection, state: SchemaState) -> None:
-    with connection.begin():
+    with _begin(connection):
         sa.Table(VERSION_TABLE, sa.MetaData(), schema=state.schema).drop(connection, checkfirst=True)

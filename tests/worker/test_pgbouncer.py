@@ -7,6 +7,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.migrations import migrate
+from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, online, stamp
 from sqlalchemy_brooq.worker.claiming import search
 from tests.support.commands import run_every_feature
 from tests.support.pgbouncer import PooledServer, needs_pgbouncer, pgbouncer
@@ -267,13 +268,34 @@ def test_read_only_server_is_retried(make_queue: MakeQueue, engine: Engine, make
     assert count_by_state(engine) == {"done": 1}
 
 
-def test_migration_uses_no_session_state() -> None:
+def test_migration_uses_no_session_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(online, "SMALL_TABLE_BYTES", -1)
     with pgbouncer() as pooled:
-        migrate(pooled.url, to="brooq0001")
+        migrate(pooled.direct, to="brooq0001")
+        begin = len(pooled.server.log.read_text())
         migrate(pooled.url)
 
-        assert [statement for _, statement in pooled.statements() if SESSION_STATE.search(statement)] == []
+        assert any("CONCURRENTLY" in statement for _, statement in pooled.statements(begin))
+        assert [statement for _, statement in pooled.statements(begin) if SESSION_STATE.search(statement)] == []
         assert not migrate(pooled.direct, lock_timeout="1s").changed
+
+
+def test_one_server_connection_is_enough_to_create_stamp_and_drop() -> None:
+    with pgbouncer(sessions=1) as pooled, ThreadPoolExecutor(4) as threads:
+        results = threads.map(migrate, [pooled.url] * 4)
+        assert sorted(result.changed for result in results) == [False, False, False, True]
+        stamp(pooled.url, to="base")
+        assert migrate(pooled.url).managed_elsewhere
+        stamp(pooled.url)
+
+        with create_engine(pooled.direct, poolclass=NullPool).begin() as reader:
+            reader.execute(text("SELECT FROM job"))
+            with pytest.raises(MigrationBlocked, match="table job is in use"):
+                migrate(pooled.url, to="base", lock_timeout="300ms")
+        assert migrate(pooled.url, to="base").changed
+
+        assert_no_session_state(pooled, 0)
+        assert migrate(pooled.direct, lock_timeout="1s").before is None
 
 
 def test_direct_worker_engine_receives_notifications(
