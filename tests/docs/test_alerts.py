@@ -48,7 +48,10 @@ FAULTS: Final[dict[str, dict[str, str]]] = {
     "BrooqBacklogUnknown": {f'{AGE}{{topic="t"}}': "0 stale"},
     "BrooqJobsWaitTooLong": {f'{AGE}{{topic="t"}}': f"0+60x{MINUTES}"},
     "BrooqSchedulesLate": {f'{LATENESS}{{topic="t"}}': f"0+60x{MINUTES}"},
-    "BrooqJobsDied": {'brooq_settle_total{outcome="dead",topic="t"}': f"0+1x{MINUTES}"},
+    "BrooqJobsDied": {
+        'brooq_settle_total{outcome="dead",topic="t"}': f"0+1x{MINUTES}",
+        'brooq_settle_total{outcome="done",topic="t"}': f"0+9x{MINUTES}",
+    },
     "BrooqMostAttemptsFail": {'brooq_settle_total{outcome="failed",topic="t"}': f"0+1x{MINUTES}"},
     "BrooqLeasesExpire": {'brooq_requeued_total{reason="lease_expired",topic="t"}': f"0+1x{MINUTES}"},
     "BrooqHandlersHang": {'brooq_hung_workers_total{topic="t"}': f"0+1x{MINUTES}"},

@@ -37,7 +37,7 @@ def redis_url(tmp_path: Path) -> Iterator[str]:
     with subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL) as redis:
         yield f"redis://127.0.0.1:{port}"
         # A result unsubscribes when it is collected, which would fail in whichever later test that happens.
-        for result in [each for each in gc.get_objects() if type(each) is AsyncResult]:
+        for result in [each for each in gc.get_objects() if issubclass(type(each), AsyncResult)]:
             result.backend = None
         redis.kill()
 
