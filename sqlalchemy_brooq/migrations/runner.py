@@ -349,7 +349,8 @@ def _try_migrate(connection: Connection, state: SchemaState, target: str, deadli
     config = alembic_config(connection=connection, schema=state.schema, lock_timeout=timedelta(seconds=wait))
     run = command.upgrade if revision_index(target) > revision_index(state.revision) else command.downgrade
     try:
-        # Alembic begins its own transaction, unless there is one. That one has to survive a timeout.
+        # If the connection's transaction holds the advisory lock, a savepoint keeps a lock timeout from aborting it.
+        # Otherwise alembic has to begin the transaction itself, so that it can commit before an index build.
         with _alembic_lock, connection.begin_nested() if connection.in_transaction() else nullcontext():
             run(config, target)
         if target == BASE:

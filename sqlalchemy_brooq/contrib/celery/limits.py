@@ -22,7 +22,7 @@ _T = TypeVar("_T")
 
 _MAX_RATE_PERIOD: Final = 10**6
 """The longest period of a converted rate, in seconds."""
-_UNWIND_TIMEOUT: Final = 1.0
+_ABORT_DELAY: Final = 1.0
 """Seconds that a task has after its hard limit to return its database connections, before they are aborted."""
 
 _limited_threads: Final[set[int]] = set()
@@ -57,7 +57,7 @@ def call_within_limits(
 
     def kill() -> None:
         on_hard_limit(lambda: thread.throw(HardLimitReached()))
-        has_unwound.wait(_UNWIND_TIMEOUT)
+        has_unwound.wait(_ABORT_DELAY)
         for socket in _take_sockets(thread_id):
             socket.abort()
 
