@@ -1,4 +1,4 @@
-"""The ``jobs``, ``show``, ``stats``, ``cancel``, ``replay``, ``pause`` and ``enqueue`` commands."""
+"""The ``jobs``, ``show``, ``stats``, ``pause`` and ``enqueue`` commands."""
 
 from __future__ import annotations
 
@@ -12,17 +12,15 @@ from uuid import UUID
 import pytest
 from sqlalchemy import URL, Engine, text
 
-from sqlalchemy_brooq.admin import bulk
+from sqlalchemy_brooq.cli.options import database_engine
 from tests.support.catalogs import run_sql
-from tests.support.commands import invoke, invoke_json
+from tests.support.commands import invoke, invoke_json, render_url
 from tests.support.incident import insert_worker
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.waiting import job_row
 
 MISSING_ID = UUID(int=7)
-
-# -- jobs
 
 
 def test_jobs_are_paged_newest_first(engine: Engine, database_url: URL) -> None:
@@ -101,9 +99,6 @@ def test_jobs_rejects_invalid_option(database_url: URL, arguments: tuple[str, ..
     assert message in " ".join(result.err.split())
 
 
-# -- show
-
-
 def test_show_prints_all_fields(engine: Engine, database_url: URL) -> None:
     (job_id,) = insert_jobs(
         engine,
@@ -150,9 +145,6 @@ def test_show_missing_job(database_url: URL) -> None:
     assert result.error.startswith(f"no job has the id {MISSING_ID}: ")
 
 
-# -- stats
-
-
 def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> None:
     insert_jobs(engine, "pending", count=3)
     insert_jobs(engine, "failed", available_at="now() + interval '1 h'")
@@ -188,9 +180,6 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "last_hour": {"done": 2, "dead": 1, "canceled": 0},
         }
     ]
-
-
-# -- database and schema
 
 
 def test_missing_table_suggests_migrate(empty_database_url: URL) -> None:
@@ -238,133 +227,6 @@ def test_schema_option_and_search_path(
     assert len(json.loads(invoke("jobs", "--json", url=path).out)) == 2
 
 
-# -- cancel and replay
-
-
-def test_cancel_by_id_needs_no_confirmation(engine: Engine, database_url: URL) -> None:
-    ids = [*insert_jobs(engine, "pending"), *insert_jobs(engine, "processing"), *insert_jobs(engine, "done")]
-
-    result = invoke("cancel", *map(str, [*ids, ids[0]]), url=database_url)
-
-    assert (result.code, result.out, result.err) == (0, "canceled 2 jobs; 1 already finished\n", "")
-    assert count_by_state(engine) == {"canceled": 2, "done": 1}
-
-
-def test_cancel_reports_locked_job(engine: Engine, database_url: URL, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "RETRY_DELAYS", ())
-    ids = insert_jobs(engine, "pending", count=2)
-
-    with engine.begin() as other:
-        other.execute(text("SELECT id FROM job WHERE id = :id FOR UPDATE"), {"id": ids[0]})
-        result = invoke("cancel", *map(str, ids), url=database_url)
-
-    assert (result.code, result.out) == (1, "canceled 1 job; 1 locked\n")
-    assert result.err.startswith("Error: skipped 1 job locked by other transactions")
-
-
-@pytest.mark.parametrize(
-    ("arguments", "description"),
-    [
-        (("cancel", "--topic", "t"), "cancel 4 jobs (3 pending, 1 processing)"),
-        (("replay", "--topic", "t", "--state", "dead"), "replay 2 jobs (2 dead)"),
-    ],
-)
-def test_filter_without_terminal_requires_yes(
-    engine: Engine, database_url: URL, arguments: tuple[str, ...], description: str
-) -> None:
-    insert_jobs(engine, "pending", count=3)
-    insert_jobs(engine, "processing")
-    insert_jobs(engine, "dead", count=2)
-    before = count_by_state(engine)
-
-    result = invoke(*arguments, url=database_url)
-
-    assert result.code == 2
-    assert result.error == f"cannot ask for confirmation without a terminal: use --yes to {description}"
-    assert count_by_state(engine) == before
-
-
-def test_confirmation_from_pipe(engine: Engine, database_url: URL) -> None:
-    insert_jobs(engine, "dead", count=2)
-    arguments = ("replay", "--state", "dead")
-
-    no = invoke(*arguments, url=database_url, stdin="n\n")
-    assert (no.code, no.err) == (1, "Replay 2 jobs (2 dead)? n\nError: nothing was changed\n")
-    assert count_by_state(engine) == {"dead": 2}
-
-    yes = invoke(*arguments, url=database_url, stdin="y\n")
-    assert (yes.code, yes.out, yes.err) == (0, "replayed 2 jobs\n", "Replay 2 jobs (2 dead)? y\n")
-    assert count_by_state(engine) == {"dead": 2, "pending": 2}
-
-
-def test_yes_skips_confirmation(engine: Engine, database_url: URL) -> None:
-    insert_jobs(engine, "pending", count=3)
-    insert_jobs(engine, "pending", topic="other")
-    insert_jobs(engine, "dead", count=2)
-
-    canceled = invoke("cancel", "--topic", "t", "--yes", url=database_url)
-    replayed = invoke("replay", "--state", "dead", "-y", url=database_url)
-    again = invoke("replay", "--state", "dead", "-y", url=database_url)
-    none = invoke("cancel", "--topic", "nowhere", url=database_url)
-
-    assert (canceled.code, canceled.out) == (0, "canceled 3 jobs\n")
-    assert (replayed.code, replayed.out) == (0, "replayed 2 jobs\n")
-    assert (again.code, again.out) == (0, "replayed 0 jobs; 2 already replayed\n")
-    assert (none.code, none.out) == (0, "canceled 0 jobs\n")
-    assert count_by_state(engine) == {"canceled": 3, "pending": 3, "dead": 2}
-
-
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (("cancel",), "pass either job IDs or filters such as --topic"),
-        (("cancel", str(MISSING_ID), "--topic", "t"), "pass either job IDs or filters"),
-        (("cancel", "--state", "done"), "only pending, failed and processing jobs can be canceled"),
-        (("replay", "--topic", "t"), "only finished jobs can be replayed: pass --state dead, canceled or done"),
-        (("replay", "--ended-within", "1h", "--yes"), "only finished jobs can be replayed: pass --state dead"),
-    ],
-)
-def test_usage_error_changes_nothing(
-    engine: Engine, database_url: URL, arguments: tuple[str, ...], message: str
-) -> None:
-    insert_jobs(engine, "pending")
-    insert_jobs(engine, "dead")
-
-    result = invoke(*arguments, url=database_url)
-
-    assert result.code == 2
-    assert message in result.err
-    assert count_by_state(engine) == {"pending": 1, "dead": 1}
-
-
-def test_replay_by_id_prints_new_id(engine: Engine, database_url: URL) -> None:
-    (job_id,) = insert_jobs(engine, "canceled")
-
-    first = invoke("replay", str(job_id), url=database_url)
-    second = invoke("replay", str(job_id), url=database_url)
-
-    new = UUID(first.out.split()[-1])
-    assert first.out == f"replayed 1 job\n{job_id} replayed as {new}\n"
-    assert second.out == f"replayed 0 jobs; 1 already replayed\n{job_id} already replayed as {new}\n"
-    assert (first.code, second.code) == (0, 0)
-    meta = {"replays": str(job_id), "continues": [str(job_id)], "enqueued": {"by": getpass.getuser()}}
-    assert job_row(engine, new)["meta"] == meta
-
-
-def test_replay_of_unfinished_job_fails(engine: Engine, database_url: URL) -> None:
-    (pending,), (dead,) = insert_jobs(engine, "pending"), insert_jobs(engine, "dead")
-
-    result = invoke("replay", str(pending), str(dead), str(MISSING_ID), url=database_url)
-
-    assert result.code == 1
-    assert result.out.startswith("replayed 1 job; 1 not replayable; 1 not found\n")
-    assert "only done, dead and canceled jobs can be replayed" in result.err
-    assert str(MISSING_ID) in result.err
-
-
-# -- pause and resume
-
-
 def test_stats_mark_paused_and_unserved_topics(engine: Engine, database_url: URL) -> None:
     for topic in ("held", "t", "typo"):
         insert_jobs(engine, "pending", topic=topic)
@@ -379,9 +241,6 @@ def test_stats_mark_paused_and_unserved_topics(engine: Engine, database_url: URL
     assert invoke("resume", "held", url=database_url).out == "resumed held\n"
     assert invoke("resume", "held", url=database_url).out == "held is not paused\n"
     assert invoke("pause", "Not Valid", url=database_url).code == 2
-
-
-# -- enqueue
 
 
 def test_enqueue(engine: Engine) -> None:
@@ -399,3 +258,55 @@ def test_enqueue(engine: Engine) -> None:
         result = invoke("enqueue", *arguments, url=engine.url)
         assert (result.code, "s3cret" in result.error) == (2, False)
     assert count_by_state(engine) == {"pending": 3}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("command", "message"), [("jobs", "no matching jobs"), ("stats", "no jobs are waiting")])
+def test_empty_result_is_not_an_error(database_url: URL, command: str, message: str) -> None:
+    result = invoke(command, url=database_url)
+
+    assert (result.code, result.out) == (0, "")
+    assert result.err.startswith(message)
+    assert invoke_json(database_url, command) == []
+
+
+@pytest.mark.extended
+def test_show_no_payload(engine: Engine, database_url: URL) -> None:
+    (job_id,) = insert_jobs(engine, "done", payload="'\"secret\"'", result="'\"secret\"'")
+
+    assert invoke("show", str(job_id), url=database_url).out.count("secret") == 2
+    for options in ((), ("--json",)):
+        assert "secret" not in invoke("show", str(job_id), "--no-payload", *options, url=database_url).out
+
+
+@pytest.mark.extended
+def test_show_json_preserves_payload(engine: Engine, database_url: URL) -> None:
+    deep = "[" * 3_000 + "]" * 3_000
+    (job_id,) = insert_jobs(
+        engine, "done", payload=f'\'{{"n": 1e400, "t": "ünï \\u0007", "d": {deep}}}\'', result="'null'"
+    )
+
+    result = invoke("show", str(job_id), "--json", url=database_url)
+
+    assert result.code == 0
+    assert '"n": 1000000000' in result.out  # jsonb stores every digit
+    assert r"\u00fcn\u00ef \u0007" in result.out
+    assert '"result": null' in result.out
+
+
+@pytest.mark.extended
+def test_no_prepared_statements(database_url: URL) -> None:
+    with database_engine(render_url(database_url), None) as engine, engine.connect() as connection:
+        for _ in range(20):
+            connection.execute(text("SELECT 1"))
+
+        assert connection.scalar(text("SELECT count(*) FROM pg_prepared_statements")) == 0
+
+
+@pytest.mark.extended
+def test_pause_succeeds_while_the_job_table_is_locked(engine: Engine, database_url: URL) -> None:
+    with engine.begin() as other:
+        other.exec_driver_sql("LOCK TABLE job")
+        result = invoke("pause", "t", url=database_url)
+
+    assert (result.code, result.out, result.err) == (0, "paused t\n", "")

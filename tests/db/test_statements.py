@@ -1,48 +1,36 @@
-"""The claim, settle and lease statements: limits, locks, the fence, ordering and the columns written."""
+"""The claim and settle statements: limits, locks, the fence, ordering and the columns that they write."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
-from typing import Any
-from uuid import UUID
 
 import pytest
-from sqlalchemy import URL, Engine, create_engine, select, text
-from sqlalchemy.orm import Session
+from sqlalchemy import URL, Engine, create_engine, text
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql import claim as claim_sql
-from sqlalchemy_brooq.db.sql import leases as leases_sql
-from sqlalchemy_brooq.models import JOB, Job
+from sqlalchemy_brooq.db.sql.catalog import is_blocking_lock_holder
+from sqlalchemy_brooq.db.sql.common import set_lock_timeout
+from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.store import START, ClaimStatus, JobStore, ReapedJob, Settlement, claim_parameters
+from sqlalchemy_brooq.worker.store import START, ClaimStatus, JobStore, Settlement
+from tests.db.statements import DONE, HOUR, LEASE_COLUMNS, MakeStore, changed_columns, expire_all_leases, run, state
 from tests.support.queues import add_jobs
+from tests.support.rows import insert_jobs
 from tests.support.stores import LEASE, claim
-from tests.support.waiting import job_row
-
-DONE = Outcome(Event.DONE)
-HOUR = timedelta(hours=1)
-LEASE_COLUMNS = {"locked_by", "locked_until"}
-MakeStore = Callable[[str], JobStore]
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 #: Settings under which the planner runs an ``IN (SELECT … LIMIT)`` again for each row.
 DISABLED_PLAN_NODES = "hashjoin mergejoin hashagg material sort bitmapscan"
 
 
-def state(engine: Engine, job_id: Any) -> str:
-    with engine.connect() as connection:
-        return str(connection.scalar(select(JOB.c.state).where(JOB.c.id == job_id)))
-
-
-def expire_all_leases(engine: Engine) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET locked_until = now() - interval '1 s' WHERE state = 'processing'"))
+LOCK_ROW = text("SELECT id FROM job WHERE id = :job_id FOR UPDATE")
 
 
 def test_claim_respects_limit_under_any_plan(database_url: URL) -> None:
@@ -166,91 +154,6 @@ def test_settle_skips_locked_job(engine: Engine, store: JobStore) -> None:
     assert statuses[0].is_owned
     assert store.settle_and_claim([Settlement(claims[1], DONE)], None).unwritten == []
     assert store.claim_statuses([claims[1]])[0] == (False, JobState.DONE)
-
-
-def test_renew_skips_locked_job(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, *(Job("t") for _ in range(3)))
-    claims = sorted(claim(store, 3), key=lambda job: job.id)
-
-    with engine.begin() as other:
-        other.execute(text("UPDATE job SET state = 'canceled' WHERE id = :id"), {"id": claims[0].id})
-        renewed = store.renew(claims)
-        held = store.still_owned([claims[0]])
-
-    assert [until is not None for until in renewed] == [False, True, True]
-    assert list(held) == [True]  # the cancel is not committed yet
-
-
-def test_expired_lease_is_not_renewed(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, Job("t"))
-    claims = claim(store)
-    expire_all_leases(engine)
-
-    assert list(store.renew(claims)) == [None]
-    assert list(store.still_owned(claims)) == [False]
-
-
-def test_job_is_dead_after_max_requeues(engine: Engine, store: JobStore) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    for _ in range(3):
-        claim(store)
-        expire_all_leases(engine)
-        store.reap({"t": 2, "other": 0}, 10)
-
-    with Session(engine) as session:
-        job = session.get_one(Job, job_id)
-        assert (job.state, job.requeues, job.attempts) == ("dead", 2, 3)
-        assert job.last_error == "lease expired 3 times"
-
-
-@pytest.mark.parametrize(
-    ("max_requeues", "final"), [({}, ("pending", None)), ({"t": 5}, ("dead", "lease expired 2147483648 times"))]
-)
-def test_requeues_do_not_overflow(
-    engine: Engine, store: JobStore, max_requeues: dict[str, int], final: tuple[str, str | None]
-) -> None:
-    full, other = add_jobs(engine, Job("t"), Job("other"))
-    claim(store, 2, "t other")
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET requeues = 2147483647 WHERE id = :id"), {"id": full})
-    expire_all_leases(engine)
-
-    store.reap(max_requeues, 10)
-
-    with Session(engine) as session:
-        job = session.get_one(Job, full)
-        assert (job.state, job.last_error, job.requeues) == (*final, 2147483647)
-    assert state(engine, other) == "pending"
-
-
-def test_max_requeues_applies_only_to_its_topic(engine: Engine, store: JobStore) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    for _ in range(3):
-        claim(store)
-        expire_all_leases(engine)
-        store.reap({"other": 1}, 10)
-
-    assert state(engine, job_id) == "pending"
-
-
-def test_reap_respects_batch_size(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, *(Job("t") for _ in range(5)))
-    claim(store, 5)
-    expire_all_leases(engine)
-
-    assert [len(store.reap({}, 3)) for _ in range(3)] == [3, 2, 0]
-
-
-# -- the columns that each statement writes
-
-
-def run(engine: Engine, sql: str, **parameters: Any) -> None:
-    with engine.begin() as connection:
-        connection.execute(text(sql), parameters)
-
-
-def changed_columns(before: Mapping[str, Any], after: Mapping[str, Any]) -> set[str]:
-    return {name for name in before if before[name] != after[name]}
 
 
 def test_claim_counts_attempt_and_writes_lease(engine: Engine, store: JobStore) -> None:
@@ -454,33 +357,6 @@ def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine,
     assert ancient in [job.id for job in store.settle_and_claim((), round_robin.request(10)).claims]
 
 
-def test_lease_ending_now_is_not_expired(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, Job("t"))
-    parameters = claim_parameters("w1", claim(store))
-    reap_parameters = {"chunk_size": 5, "requeue_topic": [], "requeue_limit": []}
-
-    with engine.begin() as connection:
-        connection.execute(text("UPDATE job SET locked_until = now()"))
-        assert connection.execute(leases_sql.reap(), reap_parameters).all() == []
-        assert len(connection.execute(leases_sql.still_owned(), parameters).all()) == 1
-        assert len(connection.execute(leases_sql.renew(), {"lease": LEASE, **parameters}).all()) == 1
-
-
-@pytest.fixture
-def make_store(database_url: URL) -> Iterator[MakeStore]:
-    """A factory for stores with the given server options."""
-    with ExitStack() as stack:
-
-        def make(options: str) -> JobStore:
-            engine = create_engine(database_url, connect_args={"options": options})
-            stack.callback(engine.dispose)
-            connection = PrivateConnection(engine)
-            stack.callback(connection.close)
-            return JobStore(connection, "w1", LEASE, 10.0)
-
-        yield make
-
-
 def test_fence_ignores_session_time_zone(engine: Engine, make_store: MakeStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     (job,) = claim(make_store("-c timezone=Asia/Tokyo"))
@@ -489,12 +365,6 @@ def test_fence_ignores_session_time_zone(engine: Engine, make_store: MakeStore) 
 
     assert result.unwritten == []
     assert job_row(engine, job_id)["state"] == "done"
-
-
-@pytest.fixture
-def seqscan_store(make_store: MakeStore) -> JobStore:
-    """A store that cannot use indexes, so that any ordering must come from the query."""
-    return make_store("-c enable_indexscan=off -c enable_bitmapscan=off -c enable_indexonlyscan=off")
 
 
 def test_claim_order_does_not_depend_on_indexes(engine: Engine, seqscan_store: JobStore) -> None:
@@ -520,132 +390,81 @@ def test_job_available_at_minus_infinity_is_claimed(engine: Engine, store: JobSt
     assert [job.id for job in claim(store)] == [job_id]
 
 
-def test_renew_only_extends_lease(engine: Engine, store: JobStore) -> None:
+@pytest.mark.extended
+def test_undecodable_payload_affects_only_its_claim(engine: Engine, store: JobStore) -> None:
+    with engine.begin() as connection:
+        connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', CAST(repeat('9', 5000) AS jsonb))"))
+    add_jobs(engine, Job("t", "fine"))
+
+    result = store.settle_and_claim((), RoundRobin(["t"]).request(5))
+
+    assert (len(result.claims), len(result.decode_errors)) == (2, 1)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("ready", [False, True])
+def test_claim_one_ignores_key_share_lock(engine: Engine, ready: bool) -> None:
+    due, later = add_jobs(engine, Job("t"), Job("t", delay="1h"))
+    with engine.begin() as connection, engine.begin() as other:
+        other.execute(text("SELECT id FROM job FOR KEY SHARE"))  # as the check of a foreign key does
+        for job_id in (due, later):
+            parameters = {"worker": "w1", "lease": LEASE, "job_id": job_id}
+            claimed = connection.execute(claim_sql.claim_one(ready=ready), parameters).all()
+            assert [job.id for job in claimed] == ([job_id] if job_id == due or not ready else [])
+
+
+@pytest.mark.extended
+def test_claim_one_skips_locked_job(engine: Engine) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
+    parameters = {"worker": "w1", "lease": LEASE, "job_id": job_id}
+
+    with engine.begin() as other, engine.begin() as connection:
+        other.execute(text("SELECT 1 FROM job FOR UPDATE"))
+        connection.execute(text("SET LOCAL lock_timeout = '1s'"))
+        assert connection.execute(claim_sql.claim_one(ready=True), parameters).all() == []
+
+
+@pytest.mark.extended
+def test_settle_and_claim_returns_jobs_in_order(engine: Engine, store: JobStore) -> None:
+    add_jobs(engine, Job("t"))
     (job,) = claim(store)
-    before = job_row(engine, job_id)
+    jobs = [Job("t", priority=n % 3 - 1) for n in range(12)]
+    add_jobs(engine, *reversed(jobs))
 
-    run(engine, "CREATE TABLE outbox (job_id uuid REFERENCES job (id))")
-    with engine.begin() as other:
-        other.execute(text("INSERT INTO outbox VALUES (:id)"), {"id": job_id})  # takes a key-share lock
-        (until,) = store.renew([job])
+    result = store.settle_and_claim([Settlement(job, SUCCESS)], RoundRobin(["t"]).request(12))
 
-    after = job_row(engine, job_id)
-    assert changed_columns(before, after) == {"locked_until", "updated_at"}
-    assert until == after["locked_until"] == after["updated_at"] + LEASE
-
-
-def expire(engine: Engine, *job_ids: UUID) -> None:
-    """Expire the leases of the jobs, in the given order."""
-    for age, job_id in enumerate(reversed(job_ids), start=1):
-        run(engine, f"UPDATE job SET locked_until = now() - interval '{age} m' WHERE id = :id", id=job_id)
-
-
-def test_reap_writes_only_requeue_columns(engine: Engine, store: JobStore) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    run(engine, "UPDATE job SET requeues = 3, last_error = 'E', available_at = now() - interval '1 h'")
-    claim(store)
-    expire(engine, job_id)
-    before = job_row(engine, job_id)
-
-    (reaped,) = store.reap({}, 10)
-
-    after = job_row(engine, job_id)
-    assert changed_columns(before, after) == {"state", "requeues", "available_at", "updated_at", *LEASE_COLUMNS}
-    assert (after["state"], after["requeues"], after["available_at"]) == ("pending", 4, after["updated_at"])
-    assert reaped == ReapedJob(job_id, "t", 1, after["requeues"], JobState.PENDING, "w1")
-
-
-def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    run(engine, "UPDATE job SET requeues = 2")
-    claim(store)
-    expire(engine, job_id)
-    before = job_row(engine, job_id)
-
-    (reaped,) = store.reap({"t": 2}, 10)
-
-    assert changed_columns(before, job_row(engine, job_id)) == {"state", "last_error", "errors", "updated_at"}
-    assert reaped.state is JobState.DEAD
-
-
-def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqscan_store: JobStore) -> None:
-    first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
-    claim(store)
-    expire(engine, third, first, second)
-    reap_parameters = {"chunk_size": 1, "requeue_topic": [], "requeue_limit": []}
-
-    reaped = [
-        seqscan_store._connection.fetch_all(leases_sql.reap(), reap_parameters, timeout=10.0)[0].id for _ in range(3)
+    assert [job.id for job in result.claims] == [
+        job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))
     ]
 
-    assert reaped == [third, first, second]
+
+@pytest.mark.extended
+def test_lock_timeout_is_transaction_local(engine: Engine) -> None:
+    limit = text("SHOW lock_timeout")
+    with engine.connect() as connection:
+        connection.execute(text("SET lock_timeout = '7s'"))
+        connection.commit()
+
+        assert connection.scalar(set_lock_timeout(), {"limit": "500ms"}) == "7s"
+        assert connection.scalar(limit) == "500ms"
+        connection.commit()
+
+        assert connection.scalar(limit) == "7s"
+        connection.invalidate()
 
 
-def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
-    jobs = _, target, _ = add_jobs(engine, Job("t"), Job("t"), Job("t"))
-    claim(store)
-    expire(engine, *jobs)
-    reap_parameters = {"job_id": target, "chunk_size": 10, "requeue_topic": [], "requeue_limit": []}
+@pytest.mark.extended
+def test_detects_lock_holder_waiting_for_current_transaction(engine: Engine) -> None:
+    held, ours, free = ({"job_id": id_} for id_ in insert_jobs(engine, "processing", count=3))
+    with ThreadPoolExecutor(1) as pool, engine.connect() as other, engine.connect() as connection:
+        other.execute(LOCK_ROW, held)
+        connection.execute(LOCK_ROW, ours)
+        assert connection.scalar(is_blocking_lock_holder(), held) is False
 
-    with engine.begin() as connection:
-        assert [job.id for job in connection.execute(leases_sql.reap(leases_sql.ONE_JOB), reap_parameters)] == [target]
+        waiting = pool.submit(other.execute, LOCK_ROW, ours)
 
-
-@pytest.mark.parametrize("state", ["pending", "failed", "done", "dead", "canceled"])
-def test_reap_ignores_jobs_that_are_not_running(engine: Engine, store: JobStore, state: str) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    claim(store)
-    expire(engine, job_id)
-    run(engine, "UPDATE job SET state = :state", state=state)
-    before = job_row(engine, job_id)
-
-    assert store.reap({"t": 1}, 10) == []
-    assert store.release_orphans([]) == []
-    assert job_row(engine, job_id) == before
-
-
-def test_release_leaves_expired_lease_to_reaper(engine: Engine, store: JobStore) -> None:
-    (job_id,) = add_jobs(engine, Job("t"))
-    claim(store)
-    expire(engine, job_id)
-
-    assert store.release_orphans([]) == []
-    store.reap({}, 10)
-    assert (job_row(engine, job_id)["attempts"], job_row(engine, job_id)["requeues"]) == (1, 1)
-
-
-def test_reap_skips_locked_jobs(engine: Engine, store: JobStore) -> None:
-    held, referenced = add_jobs(engine, Job("t"), Job("t"))
-    run(engine, "CREATE TABLE outbox (job_id uuid REFERENCES job (id))")
-    claim(store)
-    expire(engine, held, referenced)
-
-    with engine.begin() as other:
-        other.execute(text("UPDATE job SET state = 'canceled' WHERE id = :id"), {"id": held})
-        other.execute(text("INSERT INTO outbox VALUES (:id)"), {"id": referenced})
-        assert [job.id for job in store.reap({}, 10)] == [referenced]
-
-
-def test_release_requeues_orphaned_claims(engine: Engine, store: JobStore) -> None:
-    add_jobs(engine, *(Job("t") for _ in range(6)))
-    known, reclaimed, lost, held, finished, empty = claim(store)
-    store.settle_and_claim(
-        [Settlement(reclaimed, Outcome(Event.REQUEUED, refund=True)), Settlement(finished, SUCCESS)], None
-    )
-    claim(store)  # the worker never learns of this second claim
-    run(engine, "UPDATE job SET attempts = 0 WHERE id = :id", id=empty.id)
-    run(engine, "UPDATE job SET attempts = 3, claimed_at = :at WHERE id = :id", id=lost.id, at=known.claimed_at)
-    run(engine, "CREATE TABLE outbox (job_id uuid REFERENCES job (id))")
-    before = job_row(engine, lost.id)
-
-    with engine.begin() as other:
-        other.execute(text("INSERT INTO outbox VALUES (:id)"), {"id": lost.id})
-        other.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": held.id})
-        released = store.release_orphans([known, reclaimed])
-
-    after = job_row(engine, lost.id)
-    assert {job.id: job.attempts for job in released} == {reclaimed.id: 0, lost.id: 2, empty.id: 0}
-    assert {(job.topic, job.state) for job in released} == {("t", JobState.PENDING)}
-    assert changed_columns(before, after) == {"state", "attempts", "updated_at", *LEASE_COLUMNS}
-    assert [job_row(engine, job.id)["state"] for job in (known, held, finished)] == ["processing", "processing", "done"]
+        eventually(lambda: connection.scalar(is_blocking_lock_holder(), held))
+        assert connection.scalar(is_blocking_lock_holder(), free) is False
+        connection.rollback()
+        waiting.result(WAIT_TIMEOUT)
+        assert connection.scalar(is_blocking_lock_holder(), held) is False

@@ -13,18 +13,18 @@ from pathlib import Path
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import URL, Engine, inspect, text
 
 from sqlalchemy_brooq.demo import runner, shop
 from tests.support.commands import COMMAND, environment, invoke, render_url
-from tests.support.demo import demo_schemas
 from tests.support.processes import is_alive
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-pytestmark = pytest.mark.extended
-
-
 linux_only = pytest.mark.skipif(sys.platform != "linux", reason="finds processes in /proc")
+
+
+def demo_schemas(engine: Engine) -> list[str]:
+    return [name for name in inspect(engine).get_schema_names() if name.startswith("brooq_demo_")]
 
 
 class DemoProcess:
@@ -83,6 +83,7 @@ def start_demo(*arguments: str, **variables: str) -> Iterator[DemoProcess]:
             demo.process.kill()
 
 
+@pytest.mark.extended
 def test_complete_run() -> None:
     with start_demo(PGHOSTADDR="192.0.2.1") as demo:
         directory = demo.server_directory() if sys.platform == "linux" else None
@@ -100,6 +101,7 @@ def test_complete_run() -> None:
     assert directory is None or not directory.exists()
 
 
+@pytest.mark.extended
 def test_duplicate_entry_fails_check_and_existing_jobs_are_untouched(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,6 +126,7 @@ def test_duplicate_entry_fails_check_and_existing_jobs_are_untouched(
         assert tuple(connection.execute(text("SELECT state, attempts FROM job")).one()) == ("pending", 0)
 
 
+@pytest.mark.extended
 @linux_only
 def test_server_and_workers_exit_with_killed_demo() -> None:
     with start_demo() as demo:
@@ -135,6 +138,7 @@ def test_server_and_workers_exit_with_killed_demo() -> None:
     assert not directory.exists()
 
 
+@pytest.mark.extended
 def test_unexpected_worker_exit_is_reported(empty_engine: Engine, tmp_path: Path) -> None:
     (tmp_path / "sqlalchemy.py").write_text("input(); raise SystemExit('broken installation')")
 
@@ -143,3 +147,59 @@ def test_unexpected_worker_exit_is_reported(empty_engine: Engine, tmp_path: Path
     assert result.code == 1
     assert re.fullmatch(r"Error: worker . exited unexpectedly with code 1. broken installation\n", result.err)
     assert demo_schemas(empty_engine) == []
+
+
+@pytest.mark.parametrize(
+    "signum", [signal.SIGHUP, pytest.param(signal.SIGTERM, marks=pytest.mark.extended)], ids=lambda signum: signum.name
+)
+def test_signal_during_setup_drops_schema(
+    empty_engine: Engine, signum: signal.Signals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_tables = shop.create_tables
+
+    def create_tables_after_signal(engine: Engine) -> None:
+        signal.raise_signal(signum)
+        create_tables(engine)
+
+    monkeypatch.setattr(shop, "create_tables", create_tables_after_signal)
+
+    result = invoke("demo", "--database-url", render_url(empty_engine.url))
+
+    assert (result.code, result.err) == (128 + signum, "")
+    assert f"Stopped by {signum.name}" in result.out
+    assert [is_alive(int(pid)) for pid in re.findall(r"pid (\d+)", result.out)] == [False, False]
+    assert demo_schemas(empty_engine) == []
+
+
+@pytest.mark.parametrize(
+    ("url", "expected_code", "message"),
+    [
+        ("postgresql://u:s3cret@127.0.0.1:1/db", 1, "Connection refused"),
+        ("postgresql://u:s3cret@127.0.0.1:1/db?nonsense=s3cret", 1, 'invalid connection option "nonsense"'),
+        ("mysql://u:s3cret@127.0.0.1/db", 2, "mysql"),
+        ("s3cret", 2, "postgresql://"),
+    ],
+    ids=["closed-port", "unknown-option", "wrong-dialect", "malformed"],
+)
+def test_invalid_url_is_reported_without_password(url: str, expected_code: int, message: str) -> None:
+    result = invoke("demo", "--database-url", url)
+
+    assert (result.code, result.out, len(result.err.splitlines())) == (expected_code, "", 1)
+    assert message in result.err
+    assert "s3cret" not in result.err
+
+
+def test_failure_to_create_schema_is_reported(server_url: URL) -> None:
+    url = server_url.update_query_dict({"options": "-c default_transaction_read_only=on"})
+
+    result = invoke("demo", "--database-url", render_url(url))
+
+    assert result.code == 1
+    assert "cannot execute CREATE SCHEMA" in result.err
+
+
+def test_missing_binaries_are_reported() -> None:
+    result = invoke("demo", BROOQ_PGBIN="/missing")
+
+    assert result.code == 1
+    assert "/missing does not contain initdb" in result.err

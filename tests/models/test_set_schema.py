@@ -17,7 +17,7 @@ pytestmark = pytest.mark.extended
 
 
 def test_application_with_own_job_table(tmp_path: Path, empty_database_url: URL) -> None:
-    command = (sys.executable, "-m", "tests.support.job_board")
+    command = (sys.executable, "-m", "tests.models.job_board")
 
     result = brooq_worker(render_url(empty_database_url), "My Queue-5%", command=command, cwd=tmp_path)
 

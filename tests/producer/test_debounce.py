@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, event, select
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -15,8 +16,8 @@ from sqlalchemy_brooq import Job
 from tests.support.catalogs import run_sql
 from tests.support.entry_points import EntryPoint, via_add
 from tests.support.producer_app import debounced_job
-from tests.support.queues import add_jobs, fast_config
-from tests.support.recording import capture_notifications
+from tests.support.queues import MakeQueue, add_jobs, all_settled, fast_config
+from tests.support.recording import capture_notifications, committed_jobs
 from tests.support.waiting import eventually, job_row
 
 EXPIRED_CLAIM = "UPDATE job SET state = 'processing', locked_by = 'w', claimed_at = now(), locked_until = now()"
@@ -158,3 +159,117 @@ def test_update_of_due_job_notifies(engine: Engine) -> None:
     with capture_notifications(engine.url) as notifications:
         add_jobs(engine, Job("due", debounce_key="k"), Job("later", debounce_key="k", delay="1h"))
         assert notifications() == ["due"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("enqueue", "exists"), [(via_add, False), (brooq.enqueue, True)])
+def test_different_debounce_keys_serialize(engine: Engine, enqueue: EntryPoint, exists: bool) -> None:
+    if exists:
+        add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "abcd"))
+    strict = engine.execution_options(isolation_level="SERIALIZABLE")
+    with Session(strict) as first, Session(strict) as second:
+        for number, (session, key) in enumerate(zip((first, second, first, second), "abcd", strict=True)):
+            enqueue(session, Job("t", number, debounce_key=key, delay="1m"))
+        first.commit()
+        second.commit()
+
+    assert [job.payload for job in committed_jobs(engine)] == [0, 1, 2, 3]
+
+
+@pytest.mark.extended
+def test_same_debounced_object_is_enqueued_once_under_serializable(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    task = queue.task("t", debounce_key="k")(lambda: None)
+    first = queue.enqueue(job := task.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    with engine.execution_options(isolation_level="SERIALIZABLE").begin() as connection:
+        assert brooq.enqueue(connection, job) == (first.id, False)
+
+
+@pytest.mark.extended
+def test_run_follows_last_commit_of_each_key(engine: Engine) -> None:
+    keys, producers = range(20), 4
+    run_sql(engine, "CREATE TABLE edit (key int)")
+    seen: set[tuple[int, int]] = set()
+
+    def reindex(claim: brooq.Claim) -> None:
+        with engine.connect() as connection:
+            seen.add((claim.payload, connection.scalar(text(f"SELECT count(*) FROM edit WHERE key = {claim.payload}"))))
+
+    def produce(_: int) -> None:
+        for key in keys:
+            with Session(engine) as session, session.begin():
+                brooq.enqueue(session, debounced_job(key, str(key)))
+                session.execute(text(f"INSERT INTO edit SELECT {key} FROM pg_sleep(0.005)"))
+
+    with closing(brooq.Queue(engine, fast_config())) as queue, ThreadPoolExecutor(producers) as pool:
+        queue.register("reindex", reindex)
+        queue.start()
+        list(pool.map(produce, range(producers)))
+        eventually(lambda: all((key, producers) in seen for key in keys))
+
+
+LOCK_WAITS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
+
+
+def enqueue_behind_another_producer(engine: Engine, **options: Any) -> None:
+    with Session(engine) as first, ThreadPoolExecutor(1) as pool, engine.connect() as observer:
+        brooq.enqueue(first, Job("t", "first", debounce_key="k", **options))
+        second = pool.submit(add_jobs, engine, Job("t", "second", debounce_key="k", **options))
+        observer.execution_options(isolation_level="AUTOCOMMIT")
+        eventually(lambda: observer.scalar(text(LOCK_WAITS)))
+        first.commit()
+        second.result()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("case", "options"),
+    [
+        ("starved", {"delay": "1s", "max_delay": "1m"}),
+        ("starved", {"delay": "1s"}),
+        ("starved", {}),
+        ("not overdue", {"delay": "1s", "max_delay": "1m"}),
+        ("not overdue", {}),
+        ("not locked", {"delay": "1s"}),
+        ("paused", {"delay": "1s", "max_delay": "1m"}),
+    ],
+)
+def test_only_starved_job_gives_up_its_key(engine: Engine, session: Session, options: Any, case: str) -> None:
+    add_jobs(engine, Job("t", debounce_key="k", **options))
+    run_sql(engine, f"UPDATE job SET created_at = now() {'+' if case == 'not overdue' else '-'} interval '1 hour'")
+    if case == "paused":
+        brooq.pause(session, "t")
+        session.commit()
+
+    if case == "not locked":
+        add_jobs(engine, Job("t", "second", debounce_key="k", **options))
+    else:
+        enqueue_behind_another_producer(engine, **options)
+    add_jobs(engine, Job("t", "third", debounce_key="k", **options))
+
+    assert [job.payload for job in committed_jobs(engine)] == (["second", "third"] if case == "starved" else ["third"])
+
+
+@pytest.mark.extended
+def test_debouncing_needs_privileges_only_on_job(database_url: URL, engine: Engine) -> None:
+    role = f"producer_{database_url.database}"
+    run_sql(engine, f"CREATE ROLE {role}; GRANT SELECT, INSERT, UPDATE ON job TO {role}")
+    producer = create_engine(database_url, connect_args={"options": f"-c role={role}"})
+    try:
+        add_jobs(producer, Job("t", debounce_key="k"))
+        run_sql(engine, "UPDATE job SET created_at = now() - interval '1 hour'")
+        with Session(engine) as first, ThreadPoolExecutor() as pool:
+            brooq.enqueue(first, Job("t", debounce_key="k"))
+            second = pool.submit(add_jobs, producer, Job("t", "second", debounce_key="k"))
+            with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as observer:
+                eventually(lambda: second.done() or observer.scalar(text(LOCK_WAITS)))
+            first.commit()
+            second.result()
+    finally:
+        producer.dispose()
+        run_sql(engine, f"DROP OWNED BY {role}; DROP ROLE {role}")
+
+    assert [(job.payload, job.debounce_key) for job in committed_jobs(engine)] == [("second", None)]

@@ -2,27 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from datetime import UTC, datetime, timedelta
+import asyncio
+import json
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, time, timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, event, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, PayloadError
+from sqlalchemy_brooq.producer import insert
 from tests.support.entry_points import (
+    ENTRY_POINTS,
     EntryPoint,
     commit,
     committed_probes,
     create_probe_table,
     insert_probe,
     invalid_job,
+    via_add,
     via_enqueue_many,
 )
-from tests.support.recording import capture_commits, committed_jobs
-from tests.support.waiting import job_row
+from tests.support.graphs import edges
+from tests.support.queues import MakeQueue, all_settled, count_rows
+from tests.support.recording import capture_commits, capture_statements, committed_jobs
+from tests.support.waiting import eventually, job_row
 
 
 def test_enqueue_inserts_row_with_defaults(engine: Engine, session: Session) -> None:
@@ -273,3 +282,147 @@ def test_savepoint_rollback_discards_copied_jobs(engine: Engine, session: Sessio
 
     assert {row.topic for row in committed_jobs(engine)} == {"kept"}
     assert [dict(changes.counts) for changes in commits] == [{("kept", True): 200}]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("autoflush", [True, False])
+def test_autoflush_inserts_added_jobs_first(engine: Engine, autoflush: bool) -> None:
+    with Session(engine, autoflush=autoflush) as session:
+        for entry_point in ENTRY_POINTS:
+            session.add(Job("t", idempotency_key="K"))
+            assert entry_point(session, Job("t", idempotency_key="K")).created is not autoflush
+            session.rollback()
+
+
+@pytest.mark.extended
+def test_key_match_takes_precedence_over_id_match(session: Session) -> None:
+    existing = [("other", "K"), ("t", "another"), ("t", None), ("t", "K")]
+    rows = [brooq.enqueue(session, Job(topic, idempotency_key=key)).id for topic, key in existing]
+    job = Job("t", idempotency_key="K")
+    job.id = rows[2]  # also exists, but with another key
+
+    assert brooq.enqueue(session, job) == (rows[3], False)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("entry_point", "key"), [(via_add, None), (via_enqueue_many, "K")])
+@pytest.mark.parametrize("unset", [lambda job: delattr(job, "id"), lambda job: setattr(job, "id", None)])
+def test_missing_id_is_generated(
+    engine: Engine, session: Session, entry_point: EntryPoint, key: str | None, unset: Callable[[Job], None]
+) -> None:
+    job = Job("t", idempotency_key=key)
+    unset(job)
+
+    result = entry_point(session, job)
+    session.commit()
+
+    assert result == (job.id, True)
+    assert [row.id for row in committed_jobs(engine)] == [job.id]
+
+
+@pytest.mark.extended
+def test_missing_meta_is_sql_null(session: Session) -> None:
+    via_add(session, Job("t"))
+    brooq.enqueue_many(session, [Job("t"), Job("t", idempotency_key="K")])
+    brooq.enqueue_many(session, [Job("t") for _ in range(insert.COPY_THRESHOLD)])
+
+    assert session.scalar(text("SELECT count(*) FROM job WHERE meta IS NOT NULL")) == 0  # not JSON null either
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("entry_point", [brooq.enqueue, via_enqueue_many])
+def test_job_of_another_session_is_rejected(engine: Engine, session: Session, entry_point: EntryPoint) -> None:
+    with Session(engine) as other:
+        job = Job("t")
+        other.add(job)
+        with capture_statements(engine) as statements, pytest.raises(InvalidRequestError, match="already attached"):
+            entry_point(session, job)
+
+    assert statements == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg2"])
+def test_other_drivers(engine: Engine, driver: str) -> None:
+    def work(session: Session) -> None:
+        parent = Job("t", concurrency_key="k")
+        child = Job("t", depends_on=[parent], concurrency_key="k")
+        session.add(child)
+        session.flush()
+        assert vars(child)["waits_for"] is not None
+        brooq.enqueue(session, Job("t", after=[child]))
+        for job in (parent, child):
+            brooq.cancel(session, job.id)
+            brooq.replay(session, job.id)
+        session.commit()
+
+    async def main() -> None:
+        async with AsyncSession(create_async_engine(url, poolclass=NullPool)) as session:
+            await session.run_sync(work)
+
+    url = engine.url.set(drivername=f"postgresql+{driver}")
+    if driver == "psycopg2":
+        work(Session(create_engine(url, poolclass=NullPool)))
+    else:
+        asyncio.run(main())
+    assert (count_rows(engine, "job"), len(edges(engine))) == (5, 3)
+
+
+@pytest.mark.extended
+def test_engine_serializer_handles_custom_types(database_url: URL) -> None:
+    def dumps(value: Any) -> str:
+        return json.dumps(value, default=time.isoformat)
+
+    engine = create_engine(database_url, json_serializer=dumps)
+    timestamp = time(8, 30)
+    with Session(engine) as session, session.begin():
+        brooq.enqueue(session, Job("t", {"when": timestamp}))
+        session.add(Job("t", {"when": timestamp}))
+        brooq.enqueue_many(session, [Job("t", {"when": timestamp})])
+        with pytest.raises(PayloadError, match="the payload is not JSON: "):
+            brooq.enqueue(session, Job("t", {"what": object()}))
+
+    assert [row.payload for row in committed_jobs(engine)] == [{"when": "08:30:00"}] * 3
+    engine.dispose()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("dumps", "message"),
+    [
+        (lambda _: None, "got NoneType"),
+        (lambda _: b'"\xff"', "can't decode"),
+        (lambda _: "{", "the payload is not JSON"),
+        (lambda _: "NaN", "not a finite double"),
+        (lambda _: "1e999", "not a finite double"),
+        (lambda _: "[" * 100_000, "nested too deeply"),
+        (lambda _: '"\\u0000"', "NUL"),
+        (lambda _: '"\\ud83d"', "lone surrogate"),
+        (lambda value: value["missing"], "is not JSON: 'missing'"),
+    ],
+)
+def test_invalid_serializer_output_is_rejected(database_url: URL, dumps: Callable[[Any], Any], message: str) -> None:
+    engine = create_engine(database_url, json_serializer=dumps)
+    with Session(engine) as session, session.begin():
+        session.execute(text("SELECT 1"))
+        with pytest.raises(PayloadError, match=message):
+            brooq.enqueue(session, Job("t"))
+        session.execute(text("SELECT 1"))
+    engine.dispose()
+
+
+@pytest.mark.extended
+def test_serializer_may_return_bytes(database_url: URL, make_queue: MakeQueue) -> None:
+    engine = create_engine(database_url, json_serializer=lambda value: json.dumps(value, ensure_ascii=False).encode())
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: claim.payload, brooq.HandlerOptions(keep_result=True))
+    with Session(engine) as session, session.begin():
+        session.add(job := Job("t"))
+        brooq.enqueue_many(session, [Job("t", ["é"]) for _ in range(100)])  # enough for COPY
+        job.payload = ["é"]
+
+    with queue:
+        eventually(all_settled(engine))
+
+    assert [row.result for row in committed_jobs(engine)] == [["é"]] * 101
+    engine.dispose()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import pickle
+import sys
 from datetime import UTC, datetime
 from typing import Any
 from uuid import uuid4
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, select, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -21,7 +23,8 @@ from tests.support.entry_points import (
     open_transaction,
 )
 from tests.support.graphs import chain, edges, statuses
-from tests.support.queues import add_jobs, count_rows
+from tests.support.producer_app import Entry, Order
+from tests.support.queues import MakeQueue, add_jobs, count_rows
 from tests.support.recording import committed_jobs
 
 
@@ -146,3 +149,90 @@ def test_stored_parent_can_run_but_not_be_deleted_before_the_commit(engine: Engi
     with engine.connect() as other:
         assert not other.execute(text("SELECT 1 FROM job FOR UPDATE SKIP LOCKED")).all()
         assert other.execute(text("SELECT 1 FROM job FOR NO KEY UPDATE SKIP LOCKED")).all()
+
+
+@pytest.mark.extended
+def test_chain_deeper_than_the_stack(engine: Engine) -> None:
+    length = sys.getrecursionlimit() + 100
+    add_jobs(engine, chain(length)[-1])
+
+    assert (count_rows(engine, "job"), len(edges(engine))) == (length, length - 1)
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("small_batches")
+def test_graph_spans_the_batches_of_enqueue_many(engine: Engine, session: Session) -> None:
+    with pytest.raises(JobNotFound):
+        brooq.enqueue_many(session, [*chain(210)[5:], Job("t", after=[uuid4()])])
+    parents = [Job("t") for _ in range(310)]
+    results = brooq.enqueue_many(session, [*parents, Job("t", depends_on=parents)])
+    session.commit()
+
+    assert all(result.created for result in results)
+    assert (count_rows(engine, "job"), len(edges(engine))) == (311, 310)
+
+
+@pytest.mark.extended
+def test_dependencies_override_the_default_delay_of_a_task(engine: Engine) -> None:
+    @brooq.Queue().task(delay="1h")
+    def later() -> None: ...
+
+    configured = later.using(depends_on=(later.job() for _ in range(2)))
+    add_jobs(engine, configured.job(), configured.job())
+
+    assert len(edges(engine)) == 4
+
+
+@pytest.mark.extended
+def test_other_ways_to_add_a_job_keep_its_parents(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    make_queue(engine).enqueue(chain(2)[-1])
+    copied = pickle.dumps(chain(2)[-1])
+    for _ in range(2):
+        session.merge(pickle.loads(copied))  # noqa: S301
+        session.commit()
+    event.listen(session, "before_flush", lambda *_: session.add(chain(2)[-1]), once=True)
+    session.add(Job("t"))
+    session.commit()
+
+    assert (count_rows(engine, "job"), len(edges(engine))) == (7, 3)
+
+
+@pytest.mark.extended
+def test_new_object_can_wait_for_id_of_idempotent_job(shop: Engine, session: Session) -> None:
+    session.add(entry := Entry())
+    entry.job_id = brooq.enqueue(session, Job("t", idempotency_key="k")).id
+    session.commit()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("by_id", [False, True])
+def test_parent_of_referenced_job_keeps_its_order(shop: Engine, session: Session, by_id: bool) -> None:
+    fifo = [Job("fifo", n, concurrency_key="c", idempotency_key=str(n)) for n in range(2)]
+    session.add_all([*fifo, Order(job=Job("child", depends_on=[fifo[1].id if by_id else fifo[1]]))])
+    session.flush()
+
+    assert list(session.scalars(select(Job.payload).filter_by(topic="fifo").order_by(Job.created_at))) == [0, 1]
+
+
+@pytest.mark.extended
+def test_child_can_have_id_of_referenced_duplicate(shop: Engine, session: Session) -> None:
+    (stored,) = add_jobs(shop, Job("t", idempotency_key="k"))
+    duplicate = Job("t", idempotency_key="k")
+    session.add_all([Order(job=duplicate), Job("child", depends_on=[duplicate.id])])
+    session.flush()
+
+    assert session.scalars(text("SELECT parent_id FROM brooq_dependency")).one() == stored
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("error", [brooq.JobNotFound, brooq.InvalidJob])
+def test_invalid_graph_with_key_leaves_transaction_usable(shop: Engine, session: Session, error: Any) -> None:
+    parent = Job("t", idempotency_key="k")  # its child has the same key, so they are a cycle
+    child = Job("t", idempotency_key="k", depends_on=[parent.id if error is brooq.JobNotFound else parent])
+    session.add_all([Order(), child])
+    with pytest.raises(error):
+        session.flush()
+
+    session.expunge(child)
+    session.commit()
+    assert len(session.scalars(select(Order)).all()) == 1

@@ -8,7 +8,9 @@ import signal
 import sys
 import threading
 import time
-from contextlib import suppress
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 import pytest
 from sqlalchemy import URL, Engine, NullPool, text
@@ -17,14 +19,36 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import claim
+from sqlalchemy_brooq.db.private import PrivateConnection
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.telemetry import metrics
 from sqlalchemy_brooq.worker.execution import attempt
-from tests.support.forks import forked
 from tests.support.programs import await_line, program
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+
+
+@contextmanager
+def forked(body: Callable[[], object]) -> Iterator[int]:
+    """Run *body* in a forked child, and check that it exits successfully after the block."""
+    pid = os.fork()
+    if not pid:
+        try:
+            body()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    try:
+        yield pid
+        _, status = eventually(lambda: (result := os.waitpid(pid, os.WNOHANG)) != (0, 0) and result) or (0, -1)
+        assert status == 0
+    finally:
+        with suppress(ProcessLookupError, ChildProcessError):
+            os.kill(pid, signal.SIGKILL)
+            os.waitpid(pid, 0)
 
 
 def enqueue(engine: Engine, number: int, topic: str = "t") -> None:
@@ -41,6 +65,7 @@ def backends(engine: Engine) -> dict[int, set[int]]:
     return result
 
 
+@pytest.mark.extended
 def test_child_does_not_use_pooled_connection_of_parent(make_queue: MakeQueue, engine: Engine) -> None:
     queue = make_queue(engine)
 
@@ -107,12 +132,14 @@ with queue:
 """
 
 
+@pytest.mark.extended
 def test_fork_does_not_affect_running_queue(database_url: URL) -> None:
     with program(FORK_SCRIPT, database_url) as process:
         await_line(process, "failures []")
         assert process.wait(WAIT_TIMEOUT) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lock", [claim._lock, attempt._lock, metrics._lock], ids=["claim", "attempt", "metrics"])
 def test_lock_held_during_fork_is_free_in_child(lock: threading.Lock) -> None:
     held = threading.Event()
@@ -136,6 +163,7 @@ def test_lock_held_during_fork_is_free_in_child(lock: threading.Lock) -> None:
 FORK: multiprocessing.context.ForkContext = multiprocessing.get_context("fork")
 
 
+@pytest.mark.extended
 def test_signal_terminates_process_forked_by_handler(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     codes: list[int | None] = []
@@ -171,6 +199,7 @@ def exit_child(number: int) -> None:
         raise ValueError("the child fails")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "transactional"), [("sync", True), ("async", False)])
 def test_forked_child_exits_when_handler_returns(
     engine: Engine, make_queue: MakeQueue, kind: str, transactional: bool, capfd: pytest.CaptureFixture[str]
@@ -204,3 +233,41 @@ def test_forked_child_exits_when_handler_returns(
     assert [line for line in stderr.splitlines() if " runs " in line] == [f"{parent} runs {n}" for n in range(4)]
     assert "exit message" in stderr
     assert "ValueError: the child fails" in stderr
+
+
+def test_async_engine_pool_is_not_shared(make_queue: MakeQueue, async_engine_url: URL) -> None:
+    async_engine = create_async_engine(async_engine_url)
+    queue = make_queue(async_engine)
+    inherited = queue_state(queue).worker_engine()
+    with inherited.connect() as connection:
+        pooled = connection.scalar(text("SELECT pg_backend_pid()"))
+
+    def child() -> None:
+        with inherited.connect() as connection:
+            assert connection.scalar(text("SELECT pg_backend_pid()")) != pooled
+        assert async_engine.sync_engine.pool is not pool
+
+    pool = async_engine.sync_engine.pool
+    with forked(child):
+        pass
+
+    with inherited.connect() as connection:
+        assert connection.scalar(text("SELECT pg_backend_pid()")) == pooled
+    queue.close()
+
+
+def test_closing_connection_in_child_does_not_affect_parent(engine: Engine) -> None:
+    private = PrivateConnection(engine)
+
+    def child() -> None:
+        private.detach_after_fork()
+        private.drop()
+
+    with private.transaction(timeout=10) as connection:
+        connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
+        with forked(child):
+            pass
+
+    private.close()
+    with engine.connect() as connection:
+        assert connection.scalar(text("SELECT count(*) FROM job")) == 1

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy_brooq import service_app
 from sqlalchemy_brooq.telemetry.server import HealthServer
 from tests.support.health import FakeQueue
-from tests.support.health_servers import server_threads
+from tests.telemetry.health_servers import server_threads
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.telemetry import server as module
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from tests.support.health import FakeQueue, get
-from tests.support.health_servers import LONG_TIMEOUT, connected, server_threads
 from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.telemetry.health_servers import LONG_TIMEOUT, connected, server_threads
 
 
 def is_closed(server: HealthServer) -> bool:

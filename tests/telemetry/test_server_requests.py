@@ -18,8 +18,8 @@ from sqlalchemy_brooq.config import Config
 from sqlalchemy_brooq.telemetry import server as module
 from sqlalchemy_brooq.telemetry.server import HealthServer
 from tests.support.health import FakeQueue, get
-from tests.support.health_servers import LONG_TIMEOUT, connected, server_threads
 from tests.support.waiting import WAIT_TIMEOUT
+from tests.telemetry.health_servers import LONG_TIMEOUT, connected, server_threads
 
 pytestmark = pytest.mark.extended
 

@@ -24,10 +24,10 @@ from sqlalchemy_brooq.testing import (
     enqueued,
     rolled_back,
 )
-from tests.support.crash_app import TABLES, database_state, register_handlers
 from tests.support.faults import crash_before_settle, lose_lease
 from tests.support.queues import MakeQueue
 from tests.support.testing_app import outcomes
+from tests.testing.crash_app import TABLES, database_state, register_handlers
 
 pytestmark = pytest.mark.extended
 

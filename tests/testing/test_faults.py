@@ -9,9 +9,9 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import NotIdempotent, advance, crash_everywhere, drain, enqueued, interrupt
-from tests.support.crash_app import database_state, register_handlers
 from tests.support.faults import crash_before_settle, lose_lease
 from tests.support.testing_app import outcomes
+from tests.testing.crash_app import database_state, register_handlers
 
 # -- faults
 

@@ -17,10 +17,10 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.testing import adrain, arolled_back, arun_job, drain, interrupt, rolled_back, run_job
-from tests.support.handler_cases import HANDLER_CASES, UNREADABLE
 from tests.support.sync_async import MakeHarness, QueueHarness, only_async, only_sync, write_effect
 from tests.support.transaction_cases import CASES, TAKEN
 from tests.support.waiting import eventually
+from tests.testing.handler_cases import HANDLER_CASES, UNREADABLE
 
 pytestmark = pytest.mark.extended
 

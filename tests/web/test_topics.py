@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import html
 import re
+import threading
+from urllib.parse import urlencode
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, StaticPool, create_engine, event
+from werkzeug.test import TestResponse
 
+import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import stats
 from tests.support.catalogs import run_sql
+from tests.support.commands import invoke_json
 from tests.support.dashboard import plain_text, topic_headings, topic_reasons
 from tests.support.incident import insert_worker
-from tests.support.rows import insert_jobs
-from tests.support.web import ApiClient
+from tests.support.rows import hold_keys, insert_jobs
+from tests.support.web import ApiClient, bearer
 
 LATER = "now() + interval '1 h'"
 PAGE = "/topic?name=t"
+MARKUP = "<img src=x>"
 
 
 def test_holds_are_shown(engine: Engine, api: ApiClient) -> None:
@@ -91,3 +98,215 @@ def test_workers_page_shows_all_topics_with_limits(engine: Engine, api: ApiClien
 
     assert (visible.count("fifo=True"), folded.count("fifo=True")) == (9, 0)
     assert "21 more topics" in folded
+
+
+def submit(api: ApiClient, path: str, **fields: str) -> TestResponse:
+    return api.app.test_client().post(path, data=fields, headers=bearer(), follow_redirects=True)
+
+
+def link(page: str, element_id: str) -> str:
+    (url,) = re.findall(f'id="{element_id}"[^>]* href="(.+?)"', page)
+    return html.unescape(url).partition("#")[0]
+
+
+def listed_jobs(api: ApiClient, page: str, element_id: str) -> set[str]:
+    return set(re.findall('id="row-(.+?)"', api.get_page(link(page, element_id))))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", ["a.b", "..", f"a&b=c#d {MARKUP}"])
+def test_any_topic_has_a_page(engine: Engine, api: ApiClient, name: str) -> None:
+    insert_jobs(engine, "dead", topic=name, last_error=f"'E: {MARKUP} 1 {MARKUP}'")
+
+    page = api.get_page(link(api.get_page("/"), "topic-1"))
+
+    assert f"<h1>{html.escape(name)}</h1>" in page
+    assert MARKUP not in page
+    assert len(listed_jobs(api, page, "failure-1")) == 1
+    assert ('id="controls"' in page) == (name == "a.b")
+    assert api.get(f"topic?{urlencode({'name': name})}")["counts"]["last_hour"]["dead"] == 1
+
+
+@pytest.mark.extended
+def test_limits_and_slots_hold_ready_jobs_back(engine: Engine, api: ApiClient) -> None:
+    assert list(topic_reasons(api)) == ["no_worker"]
+    limits = {"global_concurrency": 2, "local_concurrency": 1, "rate_limit": "5/s", "fifo": True}
+    insert_worker(engine, slots=1, limits={"t": limits})
+    assert topic_reasons(api) == {}
+    insert_jobs(engine, "pending")
+    assert list(topic_reasons(api)) == ["rate_limit", "fifo"]
+
+    (abandoned, _) = insert_jobs(engine, "processing", count=2)
+    run_sql(engine, f"UPDATE job SET locked_by = '{MARKUP}' WHERE id = '{abandoned}'")
+
+    assert topic_reasons(api).keys() == {*limits, "busy", "worker_gone"}
+    assert f"{MARKUP} is gone, but still holding 1 job (1 of 2 slots" in topic_reasons(api)["worker_gone"]
+    assert link(api.get_page(PAGE), "obstacle-worker_gone") == f"/jobs/{abandoned}"
+    assert MARKUP not in api.get_page(PAGE) + api.get_page("/")
+    assert {each["worker"]: each["is_gone"] for each in api.get("holders")["holders"]} == {MARKUP: True, "w1": False}
+    assert plain_text(api.get_page("/parts/running")).count(f"gone {MARKUP}") == 2
+
+
+@pytest.mark.extended
+def test_held_key_is_shown_through_a_waiting_job(engine: Engine, api: ApiClient) -> None:
+    insert_jobs(engine, "pending", concurrency_key="'free'")
+    (job_id,) = insert_jobs(engine, "pending", concurrency_key="'acme'")
+    hold_keys(engine, "'acme'")
+
+    assert [(held["key"], held["job_id"]) for held in api.get("topic?name=t")["holds"]["keys"]] == [
+        ("acme", str(job_id))
+    ]
+    assert link(api.get_page(PAGE), "held-key-1") == f"/jobs/{job_id}"
+    assert "acme" not in ApiClient(engine, masks=["concurrency_key"]).get_page(PAGE)
+
+
+@pytest.mark.extended
+def test_pause_with_a_reason_and_resume(api: ApiClient) -> None:
+    paused = submit(api, "/topics/pause?back=topic", topic="t", reason=MARKUP).text
+
+    assert re.search(rf"Paused \w+ ago by token \({MARKUP}\)", plain_text(paused))
+    assert MARKUP not in paused + api.get_page("/")
+    assert "Topic resumed" in submit(api, "/topics/resume?back=topic", topic="t").text
+    assert "paused" not in topic_reasons(api)
+
+
+@pytest.mark.extended
+def test_override_and_clear_limits(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine, limits={"t": {"rate_limit": "100/s"}})
+
+    page = submit(api, "/topic/limits?name=t", rate_limit=" 5/s ", global_concurrency="2", reason=MARKUP).text
+
+    limits = api.get("topic?name=t")["limits"]
+    assert limits["effective"] == {"rate_limit": "5/s", "global_concurrency": 2}
+    assert (limits["override"]["by"], limits["override"]["reason"]) == ("token", MARKUP)
+    assert "rate_limit 100/s override 5/s" in plain_text(page)
+    assert 'name="rate_limit" value="5/s"' in page
+    assert topic_headings(api.get_page("/")) == ["t override"]
+    assert MARKUP not in page
+    assert "Override cleared" in submit(api, "/topic/limits?name=t", rate_limit="5/s", clear="1").text
+    assert api.get("topic?name=t")["limits"]["override"] is None
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("rate_limit", MARKUP),
+        ("global_concurrency", "1.5"),
+        ("global_concurrency", "9" * 20),
+        ("reason", "x" * 2000),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_invalid_override_is_shown_again(api: ApiClient, name: str, value: str) -> None:
+    response = submit(api, "/topic/limits?name=t", **{"rate_limit": "1/s", name: value})
+
+    assert response.status_code == 422
+    assert f'value="{html.escape(value)}"' in response.text
+    assert MARKUP not in response.text
+    assert api.get("topic?name=t")["limits"]["override"] is None
+
+
+@pytest.mark.extended
+def test_reasons_can_be_masked(engine: Engine) -> None:
+    insert_worker(engine)
+    (job_id,) = insert_jobs(engine, "pending")
+    with engine.begin() as connection:
+        brooq.pause(connection, "u", reason="hunter2")
+        brooq.set_limits(connection, "t", rate_limit="1/s", reason="hunter2")
+    unmasked, masked = ApiClient(engine), ApiClient(engine, masks=["reason"])
+    topics = PAGE, "/topic?name=u", "/api/topic?name=t", "/api/topic?name=u"
+
+    for path in ("/", *topics, "/api/topics", "/api/limits", f"/jobs/{job_id}"):
+        assert ["hunter2" in client.get_page(path) for client in (unmasked, masked)] == [True, False], path
+
+
+@pytest.mark.extended
+def test_failures_of_a_topic_are_grouped_by_message(engine: Engine, api: ApiClient) -> None:
+    gateway = insert_jobs(engine, "dead", count=3, last_error="'HTTPError: 502 for order ' || gen_random_uuid()")
+    declined = insert_jobs(engine, "dead", count=2, last_error="'HTTPError: 402 declined'")
+    insert_jobs(engine, "dead", topic="u", last_error="'HTTPError: 402 declined'")
+
+    page = api.get_page(PAGE)
+
+    assert [(group["prefix"], group["dead"]) for group in api.get("failures?topic=t")["failures"]] == [
+        ("HTTPError: 502 for order", 3),
+        ("HTTPError: 402 declined", 2),
+    ]
+    assert listed_jobs(api, page, "failure-1") == set(map(str, gateway))
+    assert listed_jobs(api, page, "failure-2-dead") == set(map(str, declined))
+    assert link(api.get_page("/"), "failure-1") == link(page, "failure-1")
+    masked = ApiClient(engine, masks=["last_error"])
+    assert len(listed_jobs(masked, masked.get_page(PAGE), "failure-1")) == 5
+    assert "cannot be searched" in masked.get_error("jobs?error_group=1")
+
+
+@pytest.mark.extended
+def test_link_of_a_group_matches_exactly_its_jobs(engine: Engine, api: ApiClient) -> None:
+    groups = [
+        ["E: Request req_4a1: Your card was declined", "E: Request req_LqXbTzWe: Your card was declined"],
+        ["E: Request req_7b2: Try again later"],
+        ["E: Request req_7b2: Try again later, or never"],
+        ["E: 1,024.5 ms for ada@post.example\nfirst", "E: 404 ms for bob@b.example\nfirst"],
+        ["E: 7 ms for ada@post.example\nsecond"],
+        ["E: status 402"],
+        ["E: status 502"],
+        ["S3Error: x"],
+        ["S4Error: x"],
+    ]
+    expected = [{str(insert_jobs(engine, "dead", last_error=f"'{error}'")[0]) for error in errors} for errors in groups]
+
+    page = api.get_page("/")
+
+    found = [listed_jobs(api, page, f"failure-{number}") for number in range(1, len(groups) + 1)]
+    assert sorted(map(sorted, found)) == sorted(map(sorted, expected))
+    group = api.get("failures")["failures"][0]
+    assert len(invoke_json(engine.url, "jobs", "--error-group", group["error_group"])) == group["dead"] == 2
+    body = {"filter": {"states": ["dead"], "error_group": group["error_group"]}, "expected": 2}
+    assert api.post("jobs/replay", body)["changed"] == 2
+
+
+@pytest.mark.extended
+def test_shared_connection_is_used_by_one_thread(engine: Engine) -> None:
+    shared = create_engine(engine.url, poolclass=StaticPool)
+    threads: set[int] = set()
+    event.listen(shared, "begin", lambda _: threads.add(threading.get_ident()))
+
+    try:
+        ApiClient(shared).get_page("/")
+    finally:
+        shared.dispose()
+
+    assert threads == {threading.get_ident()}
+
+
+@pytest.mark.extended
+def test_worst_topic_comes_first(engine: Engine, api: ApiClient) -> None:
+    for topic, dead, done in (("one", 1, 0), ("many", 30, 1_000), ("most", 20, 2)):
+        insert_jobs(engine, "dead", topic=topic, count=dead)
+        insert_jobs(engine, "done", topic=topic, count=done)
+
+    page = api.get_page("/")
+
+    assert [heading.split()[0] for heading in topic_headings(page)] == ["most", "many", "one"]
+    assert page.count('tag-danger">failing') == 1
+
+
+@pytest.mark.extended
+def test_sort_order_survives_paging_refresh_and_pause(engine: Engine, api: ApiClient) -> None:
+    run_sql(
+        engine,
+        "INSERT INTO job (topic, state) SELECT 't' || n, 'done' FROM generate_series(10, 39) n, generate_series(1, n)",
+    )
+
+    first = api.get_page(link(api.get_page("/"), "sort-done_hour"))
+    second = api.get_page(link(first, "topics-next"))
+
+    assert topic_headings(first) + topic_headings(second) == [f"t{n}" for n in range(39, 9, -1)]
+    refresh = html.unescape(re.findall('hx-get="(/parts/summary.*?)"', second)[0])
+    assert topic_headings(api.get_page(refresh)) == topic_headings(second)
+    pause = html.unescape(re.findall('action="(/topics/pause.*?)"', second)[0])
+    assert topic_headings(submit(api, pause, topic="t39").text) == topic_headings(second)
+    assert topic_headings(api.get_page(link(first, "sort-done_hour")))[0] == "t10"
+    assert topic_headings(api.get_page(link(first, "sort-topic")))[:2] == ["t10", "t11"]
+    assert topic_headings(api.get_page("/?sort=-troubles"))[0].startswith("t39 paused")

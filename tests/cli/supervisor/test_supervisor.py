@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import socket
+import time
 from pathlib import Path
 
 import pytest
@@ -10,7 +13,14 @@ import pytest
 from sqlalchemy_brooq.cli.supervisor.parent import _describe_exit
 from tests.support.commands import http_get
 from tests.support.processes import is_alive
-from tests.support.supervisors import GRACEFUL_WORKER, RunningSupervisor, all_exited
+from tests.support.supervisors import (
+    DELAYED_WORKER,
+    GRACEFUL_WORKER,
+    HEALTHY_WORKER,
+    TERMINAL_WRAPPER,
+    RunningSupervisor,
+    all_exited,
+)
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 
@@ -70,3 +80,234 @@ def test_kill_deadline_is_enforced(tmp_path: Path) -> None:
     with RunningSupervisor(tmp_path, code, 1) as supervisor:
         assert not is_alive(supervisor.pids("started", 2)[0])
         assert supervisor.end() == 0
+
+
+# -- starting and stopping
+
+
+@pytest.mark.extended
+def test_worker_is_killed_after_grace_period(tmp_path: Path) -> None:
+    code = "signal.signal(signal.SIGTERM, signal.SIG_IGN)\nrun(grace=0.4)"
+    with RunningSupervisor(tmp_path, code, setup="process.EXIT_TIMEOUT = 0.2") as supervisor:
+        pids = supervisor.pids()
+        start = time.monotonic()
+
+        assert supervisor.end() == 1
+        assert time.monotonic() - start >= 0.6
+        assert all_exited(*pids)
+        assert supervisor.err.count("did not stop in time; killing it") == 2
+
+
+# -- crashes
+
+
+@pytest.mark.extended
+def test_crash_loop_backs_off(tmp_path: Path) -> None:
+    code = """
+    if os.path.exists("broken"):
+        os._exit(9)
+    run()
+    """
+    setup = "parent.MIN_RESTART_DELAY = 0.2; parent.MAX_RESTART_DELAY = 0.8"
+    with RunningSupervisor(tmp_path, code, setup=setup) as supervisor:
+        supervisor.announcement()
+        (tmp_path / "broken").touch()
+        os.kill(supervisor.pids()[0], signal.SIGKILL)
+        start = time.monotonic()
+        eventually(lambda: len(supervisor.events("started")) == 6)
+
+        # At least 0.15 + 0.3 + 0.6 + 0.6 s.
+        assert time.monotonic() - start > 1.6
+        (tmp_path / "broken").unlink()
+        supervisor.pids(count=3)
+        assert supervisor.end() == 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("failure", ["sys.exit(2)", "send('fatal')\nsys.exit(1)"])
+def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path, failure: str) -> None:
+    broken = f"if os.path.exists('broken'):\n    {failure.replace(chr(10), chr(10) + '    ')}\n"
+    code = 2 if "2" in failure else 1
+    with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER, setup="parent.STABLE_UPTIME = 0") as supervisor:
+        supervisor.announcement()
+        (tmp_path / "broken").touch()
+        killed, other = supervisor.pids()
+        os.kill(killed, signal.SIGKILL)
+        eventually(lambda: f"exited with code {code}; restarting in " in supervisor.err)
+        assert is_alive(other)
+        os.kill(other, signal.SIGKILL)
+
+        assert supervisor.process.wait(WAIT_TIMEOUT) == code
+        assert "a restart would fail too; shutting down" in supervisor.err
+
+
+@pytest.mark.extended
+def test_spawn_failure_is_retried(tmp_path: Path) -> None:
+    setup = "parent.MIN_RESTART_DELAY = 0.1"
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER, setup=setup, python=str(tmp_path / "python")) as supervisor:
+        eventually(lambda: "could not start process 0, retrying in" in supervisor.err)
+        (tmp_path / "python").symlink_to(os.path.realpath("/proc/self/exe"))
+
+        supervisor.announcement()
+
+
+# -- the supervisor process
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("code", [0, 1])
+def test_subprocesses_do_not_outlive_their_worker(tmp_path: Path, code: int) -> None:
+    worker = f"""
+    if settings()["first"]:
+        ready()
+        if pid := os.fork():
+            record("subprocess", pid)
+            os._exit({code})
+        time.sleep(60)
+    serve()
+    """
+    with RunningSupervisor(tmp_path, worker, 1) as supervisor:
+        (pid,) = supervisor.pids("subprocess", 1)
+
+        eventually(lambda: all_exited(pid))
+
+
+@pytest.mark.extended
+def test_orphans_are_reaped(tmp_path: Path) -> None:
+    code = """
+    if not os.fork():
+        orphan = os.fork()
+        if orphan:
+            record("orphan", orphan)
+            os._exit(0)
+        time.sleep(0.2)
+        os._exit(0)
+    run()
+    """
+    subreaper = "import ctypes; ctypes.CDLL(None).prctl(36, 1)"
+    with RunningSupervisor(tmp_path, code, 1, setup=subreaper) as supervisor:
+        (orphan,) = supervisor.pids("orphan", 1)
+
+        eventually(lambda: not Path(f"/proc/{orphan}").exists())
+
+
+# -- rolling restart
+
+
+@pytest.mark.extended
+def test_failed_rolling_restart_keeps_old_workers(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        old = supervisor.pids()
+        supervisor.announcement()
+        supervisor.deploy("sys.exit(2)")
+        supervisor.process.send_signal(signal.SIGHUP)
+
+        eventually(lambda: "rolling restart aborted, keeping the running processes: process 0 (pid " in supervisor.err)
+        assert "exited with code 2 during startup" in supervisor.err
+        assert all(map(is_alive, old))
+        assert len(supervisor.events("started")) == 3
+        supervisor.deploy(HEALTHY_WORKER)
+        supervisor.process.send_signal(signal.SIGHUP)
+        supervisor.pids(count=4)
+        eventually(lambda: all_exited(*old))
+        assert supervisor.end() == 0
+
+
+@pytest.mark.extended
+def test_stopping_replacement_is_not_promoted(tmp_path: Path) -> None:
+    late = """
+    def stop(*_):
+        ready()
+        time.sleep(0.2)
+        os._exit(0)
+
+    signal.signal(signal.SIGTERM, stop)
+    settings()
+    record("starting", os.getpid())
+    time.sleep(600)
+    """
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        old = supervisor.pids()
+        supervisor.announcement()
+        supervisor.deploy(late)
+        supervisor.process.send_signal(signal.SIGHUP)
+        supervisor.pids("starting", 1)
+        supervisor.deploy("sys.exit(2)")
+        supervisor.process.send_signal(signal.SIGHUP)
+
+        eventually(lambda: "rolling restart aborted" in supervisor.err)
+        assert all(map(is_alive, old))
+        assert supervisor.end() == 0
+
+
+@pytest.mark.extended
+def test_replacement_takes_over_from_crashed_worker(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, HEALTHY_WORKER) as supervisor:
+        old = supervisor.pids()
+        supervisor.announcement()
+        supervisor.deploy(DELAYED_WORKER)
+        supervisor.process.send_signal(signal.SIGHUP)
+        supervisor.pids("started", 3)
+        os.kill(old[0], signal.SIGKILL)
+        eventually(lambda: "its replacement takes over" in supervisor.err)
+        (tmp_path / "open").touch()
+
+        supervisor.pids(count=4)
+        eventually(lambda: all_exited(*old))
+        assert len(supervisor.events("started")) == 4
+        assert supervisor.end() == 0
+
+
+@pytest.mark.extended
+def test_closed_terminal_stops_supervisor(tmp_path: Path) -> None:
+    with RunningSupervisor(tmp_path, GRACEFUL_WORKER, wrapper=TERMINAL_WRAPPER) as supervisor:
+        pids = supervisor.pids()
+        (supervisor_pid,) = supervisor.pids("supervisor", 1)
+        (tmp_path / "hang up").touch()
+
+        eventually(lambda: all_exited(supervisor_pid, *pids))
+    assert sorted(supervisor.events("stopped")) == sorted(map(str, pids))
+    assert "rolling" not in supervisor.err
+
+
+# -- health and metrics
+
+
+@pytest.mark.extended
+def test_unhealthy_if_any_worker_is(tmp_path: Path) -> None:
+    code = """
+    settings(listen=["127.0.0.1", 0])
+    ready()
+    serve(healthy=len(open("events").readlines()) > 2)
+    """
+    with RunningSupervisor(tmp_path, code) as supervisor:
+        status, body = http_get(supervisor.url("/healthz"))
+
+        assert status == 503
+        assert body.count('"healthy": true') == 1
+
+
+@pytest.mark.extended
+def test_unresponsive_worker_is_unhealthy(tmp_path: Path) -> None:
+    code = "settings(listen=['127.0.0.1', 0])\nready()\ntime.sleep(600)"
+    with RunningSupervisor(tmp_path, code, setup="monitoring.RESPONSE_TIMEOUT = 0.2") as supervisor:
+        status, body = http_get(supervisor.url("/healthz"))
+
+        assert status == 503
+        assert body.count("not responding") == 2
+        for _ in range(3):
+            http_get(supervisor.url("/healthz"))
+        assert supervisor.end() == 0
+
+
+@pytest.mark.extended
+def test_busy_port_exits_before_workers_start(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as busy:
+        port = busy.getsockname()[1]
+        with RunningSupervisor(tmp_path, f"run(listen=['127.0.0.1', {port}])", 3) as supervisor:
+            assert supervisor.process.wait(WAIT_TIMEOUT) == 2
+
+    assert supervisor.err.startswith(f"Error: can't listen on 127.0.0.1:{port}: ")
+    assert len(supervisor.err.splitlines()) == 1
+    assert supervisor.events("ready") == []
+    assert all_exited(*supervisor.pids("started", 1))

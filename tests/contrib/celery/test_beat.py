@@ -5,11 +5,12 @@ from __future__ import annotations
 import threading
 from datetime import timedelta
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import celery
 import pytest
 from celery.beat import BeatLazyFunc
-from celery.schedules import BaseSchedule
+from celery.schedules import BaseSchedule, crontab
 from sqlalchemy import Engine, select
 from sqlalchemy.orm import Session
 
@@ -74,3 +75,19 @@ def test_entry_is_sent_whatever_the_class_of_its_task_does(app: Any, db: Session
 
     assert run() == ["done", "dead"]
     assert db.scalar(select(brooq.Schedule.last_job_id)) == enqueued(db, "report")[0].id
+
+
+@pytest.mark.extended
+def test_crontab_keeps_its_zone_and_needs_both_days(app: Any, db: Session, run: Run) -> None:
+    app.conf.timezone = "Pacific/Auckland"
+    first_tuesday = crontab(minute=30, hour=1, day_of_month="1-7", day_of_week="tue")
+    app.add_periodic_task(first_tuesday, app.signature("bill"), name="billing")
+    app.register_tasks()
+
+    advance(db, "70d")
+    run()
+
+    ticks = [job.meta["scheduled_at"] for job in enqueued(db, "celery.queue.celery") if job.meta]
+    times = [app.now().fromisoformat(tick).astimezone(ZoneInfo("Pacific/Auckland")) for tick in ticks]
+    assert {(time.hour, time.minute, time.day <= 7) for time in times} == {(1, 30, True)}
+    assert 2 <= len(enqueued(db, "bill")) == sum(time.isoweekday() == 2 for time in times)

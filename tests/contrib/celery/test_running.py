@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import sys
 import threading
 import time
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import uuid4
@@ -14,6 +15,7 @@ import celery
 import pytest
 from celery import signals
 from celery.exceptions import (
+    ChordError,
     Ignore,
     MaxRetriesExceededError,
     NotRegistered,
@@ -28,8 +30,10 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import advance, drain, enqueued
 from tests.contrib.celery.conftest import MakeApp, Run, add, committed_jobs, states
+from tests.support.commands import render_url
 from tests.support.queues import MakeQueue
 from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.web import ApiClient
 
 
 def test_arguments_keep_their_types_and_order(app: Any, run: Run) -> None:
@@ -226,3 +230,113 @@ def test_time_limit_releases_locks(make_app: MakeApp, make_queue: MakeQueue, eng
         finally:
             release.set()
             session.invalidate()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("change", [{"args": [2]}, {"queue": "mail"}, {"priority": 9}], ids=str)
+def test_changed_retry_is_a_new_job(app: Any, db: Session, run: Run, change: dict[str, Any]) -> None:
+    @app.task(bind=True, name="a")
+    def task(self: Any, number: int) -> Any:
+        if self.request.retries < 2:
+            raise self.retry(countdown=0, exc=OSError("down"), **change)
+        return number
+
+    result = task.delay(1)
+    outcomes = run()
+    advance(db, "0s")
+
+    assert outcomes + run() == ["done", "failed", "done"]
+    assert result.result == change.get("args", [1])[0]
+    _, retry = enqueued(db)
+    assert retry.topic == ("celery.queue.mail" if "queue" in change else "a")
+    assert (retry.priority, retry.last_error) == (2 if "priority" in change else 0, "OSError: down")
+
+
+@pytest.mark.extended
+def test_retry_can_change_the_expiry(app: Any, db: Session, run: Run) -> None:
+    @app.task(bind=True, name="a")
+    def task(self: Any) -> None:
+        raise self.retry(countdown=60, expires=30)
+
+    result = task.delay()
+    run()
+    advance(db, "1m")
+    run()
+
+    assert (enqueued(db, "a")[0].state, result.state) == ("canceled", "REVOKED")
+
+
+@pytest.mark.extended
+def test_call_that_has_already_expired_does_not_run(app: Any, run: Run) -> None:
+    task = app.task(add, name="add")
+    results = [task.apply_async((1, 2), expires=expires) for expires in (0, -1, 60)]
+
+    run()
+
+    assert [result.state for result in results] == ["REVOKED", "REVOKED", "SUCCESS"]
+
+
+@pytest.mark.extended
+def test_revoked_member_of_a_chain_runs_only_as_a_replay(app: Any, db: Session, run: Run) -> None:
+    task = app.task(add, name="add")
+    last = (task.s(1, 2) | task.s(3)).delay()
+
+    last.revoke()
+
+    assert run() == ["done", "canceled", "done"]
+    brooq.replay(db, enqueued(db)[1].id)
+    assert run() == ["done"]
+
+
+@pytest.mark.extended
+def test_canvas(app: Any, db: Session, run: Run) -> None:
+    @app.task
+    def total(numbers: list[int]) -> int:
+        return sum(numbers)
+
+    task = app.task(add, name="add")
+    summed = (celery.group(task.s(1, 2), task.s(3, 4)) | total.s() | task.s(10)).delay()
+    broken = celery.chord([task.s(1, 2), task.s(3, 4).set(countdown=60, expires=1)])(total.s())
+
+    for _ in range(3):
+        run()
+        advance(db, "2s")
+
+    assert summed.result == 20
+    assert isinstance(broken.result, ChordError)
+
+
+@pytest.mark.extended
+def test_chord_with_results_in_postgresql(make_app: MakeApp, engine: Engine, session: Session) -> None:
+    app = make_app(result_backend=f"db+{render_url(engine.url)}")
+    task = app.task(add, name="add")
+    result = celery.chord([task.s(1, 2), task.s(3, 4)])(task.s([10]))
+
+    drain(session, app.register_tasks())
+    advance(session, "1m")
+    drain(session, app.register_tasks())
+
+    assert result.get(timeout=1) == [3, 7, 10]
+
+
+@pytest.mark.extended
+def test_dashboard_names_the_task_and_masks_its_arguments(app: Any, engine: Engine, session: Session) -> None:
+    @app.task(bind=True, name="Shop:Login", autoretry_for=[OSError])
+    def login(self: Any, name: str, password: str, *others: Any, **options: Any) -> None:
+        raise self.retry(countdown=60, args=None if options else [password, name])
+
+    link = login.s("hunter3", "hunter4")
+    login.apply_async(["ada", "hunter1", "hunter2"], {"card": {"pin": "hunter5"}, "then": link}, link=link)
+    app.send_task("unknown", ["hunter6"], {"name": "ada", "password": "hunter7", "score": float("nan")})
+    login.apply_async(["hunter", "hunter8"], argsrepr="(...)", queue="mail")
+    drain(session, app.register_tasks())
+    session.commit()
+
+    client, jobs = ApiClient(engine, masks=["payload.password", "card.pin"]), committed_jobs(engine)
+    assert jobs[0].available_at > jobs[0].created_at + timedelta(seconds=59)
+    for job, name in zip(jobs, ["Shop:Login", "unknown", "Shop:Login", "Shop:Login"], strict=True):
+        for shown in client.get_page(f"/jobs/{job.id}"), str(client.get(f"jobs/{job.id}")):
+            assert name in shown
+            assert "hunter" not in shown
+            assert bool(re.search(r"\bada\b", shown)) == (job in jobs[:2])
+    assert "cannot be searched" in client.get_error("jobs?payload.celery_message.arguments=guess")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from typing import Any
@@ -246,3 +247,21 @@ def test_names_are_not_guessed_if_the_class_may_add_an_argument(app: Any, engine
 
     assert not {"request", "name"} & set(committed_jobs(engine)[0].payload)
     assert "localhost" not in caplog.text
+
+
+@pytest.mark.extended
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_forked_child_has_its_own_connection(app: Any, engine: Engine) -> None:
+    pids = []
+    event.listen(engine, "begin", lambda c: pids.append(c.connection.driver_connection.info.backend_pid))
+    app.send_task("before")
+    if (child := os.fork()) == 0:
+        try:
+            app.send_task("child")
+        finally:
+            os._exit(int(pids[-1] == pids[0]))
+    assert os.waitpid(child, 0)[1] == 0
+    app.send_task("after")
+
+    assert pids[-1] == pids[0]
+    assert topics(engine) == ["before", "child", "after"]

@@ -6,6 +6,7 @@ import signal
 import threading
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import celery
 import pytest
@@ -15,7 +16,8 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
-from tests.contrib.celery.conftest import MakeApp, committed_jobs, states
+from sqlalchemy_brooq.testing import advance, enqueued, interrupt
+from tests.contrib.celery.conftest import MakeApp, Run, add, committed_jobs, states
 from tests.support.queues import all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -215,3 +217,38 @@ def test_only_the_task_that_allows_it_may_wait_for_a_result(
 
     eventually(lambda: states(engine) == ["done", "dead"])
     assert "RuntimeError: Never call result.get()" in str(committed_jobs(engine)[1].last_error)
+
+
+def test_outage_of_the_result_backend_delays_tasks_and_reports(app: Any, db: Session, run: Run) -> None:
+    task = app.task(add, name="add")
+    last = (task.s(1, 2) | task.s(3).set(countdown=1)).delay()
+    expired = task.apply_async((1, 2), countdown=2, expires=1)
+    run()
+
+    with patch.object(type(app.backend), "get_task_meta", side_effect=ConnectionError):
+        for _ in range(6):
+            advance(db, "1m")
+            run()
+    advance(db, "1m")
+    run()
+
+    assert (last.result, expired.state) == (6, "REVOKED")
+
+
+def test_task_that_has_not_started_at_a_shutdown_runs(app: Any, run: Run) -> None:
+    result = app.task(add).delay(1, 2)
+
+    with interrupt(brooq.Shutdown):
+        assert run() == ["requeued", "done"]
+    assert result.result == 3
+
+
+def test_rate_limit_covers_the_calls_in_all_queues(app: Any, db: Session, run: Run, make_app: MakeApp) -> None:
+    task = app.task(add, name="add", rate_limit="0.5/m")
+
+    task.apply_async((1, 2), queue="mail")
+    make_app().send_task("add", (1, 2), queue="mail")  # does not know the limit
+
+    assert run() == ["done"] * 3
+    assert len(enqueued(db, "celery.queue.mail.add")) == 2
+    assert app._queue._state.registry.handlers["add"].options.rate_limit == "1/120s"

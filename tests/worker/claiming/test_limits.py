@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import threading
 import time
-from typing import Any
+from typing import Any, Final
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.queue import queue_state
 from tests.support.lease_log import LeaseLog
 from tests.support.limited_topics import (
     BLOCK,
@@ -21,9 +22,12 @@ from tests.support.limited_topics import (
     set_limits,
     wait_for_states,
 )
-from tests.support.queues import add_jobs, count_by_state
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.recording import await_statements, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import eventually
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+SHARED_LIMITS: Final[list[dict[str, Any]]] = [{"global_concurrency": 1}, {"key_concurrency": 1}, {"fifo": True}]
 
 
 @pytest.mark.parametrize(
@@ -205,3 +209,271 @@ def test_first_claim_obeys_the_override_and_the_other_limits(
 
     assert_stays_at(engine, processing=running, pending=8 - running)
     assert len(LeaseLog(engine).claims) == running
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "options", [{"local_concurrency": 1}, *SHARED_LIMITS[:2], {"fifo": True, "transactional": True}], ids=str
+)
+def test_freed_slot_is_refilled_without_polling(
+    engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.CHECK_INTERVAL", 3_600)
+    start(options, lambda *_: None)
+    add_jobs(engine, *(brooq.Job("t", concurrency_key="a") for _ in range(15)))
+
+    wait_for_states(engine, done=15)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", SHARED_LIMITS, ids=str)
+def test_slot_of_dead_worker_returns_with_its_lease(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    insert_jobs(engine, "processing", concurrency_key="'a'")
+    add_jobs(engine, brooq.Job("t", concurrency_key="a"))
+    start(options)
+    run_plain_jobs(engine)
+    assert count_by_state(engine) == {"processing": 1, "pending": 1}
+
+    execute(engine, "UPDATE job SET locked_until = now() WHERE state = 'processing'")
+
+    wait_for_states(engine, done=2)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("option", "pending"), [("global_concurrency", 0), ("local_concurrency", 1)])
+def test_canceled_handler_only_counts_locally(
+    engine: Engine, start: Start, release: threading.Event, option: str, pending: int
+) -> None:
+    started = threading.Event()
+
+    def block(_claim: brooq.Claim) -> None:
+        if not started.is_set():
+            started.set()
+            release.wait(WAIT_TIMEOUT)
+
+    first, _ = add_jobs(engine, brooq.Job("t"), brooq.Job("t"))
+    start({option: 1}, block, poll_interval="20ms")
+    assert started.wait(WAIT_TIMEOUT)  # a job that is canceled before its handler starts frees its slot
+
+    with engine.begin() as connection:
+        brooq.cancel(connection, first)
+    run_plain_jobs(engine)
+
+    eventually(lambda: count_by_state(engine).get("pending", 0) == pending)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("burst", "done"), [(None, 1), (3, 3)])
+def test_rate_limit_survives_restart_until_removed(engine: Engine, start: Start, burst: int | None, done: int) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(5)))
+    for _ in range(2):
+        queue = start({"rate_limit": "2/h", "rate_burst": burst})
+        run_plain_jobs(engine)
+        wait_for_states(engine, done=done, pending=5 - done)
+        queue.stop()
+
+    start({})
+    wait_for_states(engine, done=5)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("endless", "other", "prefetch"), [("plain", "t", 5), ("t", "plain", 0)])
+def test_no_topic_starves(engine: Engine, make_queue: MakeQueue, endless: str, other: str, prefetch: int) -> None:
+    queue = make_queue(engine, workers=1, prefetch=prefetch)
+    limits = {"t": 10, "plain": None}
+    queue.register(endless, lambda claim: claim.chain(brooq.Job(endless)), global_concurrency=limits[endless])
+    queue.register(other, lambda _: None, global_concurrency=limits[other])
+    *_, last = add_jobs(engine, *(brooq.Job(topic) for topic in (endless, other) for _ in range(10)))
+
+    queue.start()
+
+    eventually(lambda: job_row(engine, last)["state"] == "done")
+
+
+@pytest.mark.extended
+def test_one_claim_serves_every_key_before_any_second_job(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", "block", concurrency_key=key) for key in "aaabbbccc"))
+    start({"key_concurrency": 3}, workers=3)
+
+    wait_for_states(engine, processing=3, pending=6)
+    assert LeaseLog(engine).peak(per_key=True) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("options", [SHARED_LIMITS[0], SHARED_LIMITS[2]], ids=str)
+def test_expired_job_does_not_start(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    start(options, reaper_period="1h")
+    run_plain_jobs(engine)
+
+    expired = brooq.Job("t", "expired", concurrency_key="a", expires="0s")
+    add_jobs(engine, expired, brooq.Job("t", "live", concurrency_key="a"))
+
+    assert eventually(lambda: [claim.payload for claim in LeaseLog(engine).claims]) == ["live"]
+
+
+@pytest.mark.extended
+def test_limited_jobs_are_not_prefetched(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", "block") for _ in range(5)))
+    start({"global_concurrency": 5}, workers=2, prefetch=10)
+
+    assert eventually(lambda: count_by_state(engine).get("processing")) == 2
+
+
+@pytest.mark.extended
+def test_frozen_worker_loses_the_lock(engine: Engine, start: Start, release: threading.Event) -> None:
+    frozen = threading.Event()
+
+    def freeze() -> None:
+        frozen.set()
+        release.wait(2 * WAIT_TIMEOUT)
+
+    add_jobs(engine, brooq.Job("t"))
+    after_statement(engine, "UPDATE brooq_limit", freeze)
+    queue = start({"rate_limit": "1/h"})
+    worker = queue_state(queue).worker
+    assert worker is not None
+    worker._services["watchdog"].stop()  # it would abort the connection
+    assert frozen.wait(WAIT_TIMEOUT)
+
+    start({"rate_limit": "1/h"})
+
+    wait_for_states(engine, done=1)
+
+
+@pytest.mark.extended
+def test_lost_response_does_not_leak_a_slot(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", {"n": n}, concurrency_key="a") for n in range(2)))
+    after_statement(engine, ") AS claimed ON", lambda: 1 / 0)
+
+    start({"fifo": True}, lease="1h")
+
+    wait_for_states(engine, done=2)
+    assert [claim.payload["n"] for claim in LeaseLog(engine).claims] == [0, 0, 1]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "options", [{"local_concurrency": 2}, {"global_concurrency": 2}, {"key_concurrency": 2}], ids=str
+)
+def test_rejected_job_neither_blocks_nor_bypasses(engine: Engine, start: Start, options: dict[str, Any]) -> None:
+    add_jobs(engine, *(brooq.Job("t", payload, concurrency_key="a") for payload in ["bad", *["block"] * 5]))
+    execute(engine, "ALTER TABLE job ADD CHECK (payload <> '\"bad\"') NOT VALID")
+
+    start(options)
+    eventually(lambda: LeaseLog(engine).peak() >= 2)
+    run_plain_jobs(engine)
+
+    assert count_by_state(engine) == {"processing": 2, "pending": 4}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("options", "done"), [({"key_concurrency": 1}, 2), ({"fifo": True}, 1)], ids=str)
+def test_locked_job_only_blocks_its_fifo_key(engine: Engine, start: Start, options: dict[str, Any], done: int) -> None:
+    first, *_ = add_jobs(engine, *(brooq.Job("t", concurrency_key=key) for key in "aab"))
+    with engine.begin() as connection:
+        connection.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": first})
+        start(options, poll_interval="20ms")
+        run_plain_jobs(engine)
+        wait_for_states(engine, done=done, pending=3 - done)
+
+    wait_for_states(engine, done=3)
+
+
+@pytest.mark.extended
+def test_free_keys_are_found_among_thousands_of_blocked_ones(engine: Engine, start: Start) -> None:
+    key = "generate_series::text"
+    insert_jobs(engine, "failed", count=4_000, concurrency_key=key, available_at="now() + interval '1 h'")
+    insert_jobs(engine, "pending", count=4_010, concurrency_key=key, created_at="now()")
+    add_jobs(engine, brooq.Job("t"), brooq.Job("t", concurrency_key="low", priority=-1))
+
+    start({"fifo": True}, workers=1)
+
+    wait_for_states(engine, failed=4_000, pending=4_000, done=12)
+
+
+@pytest.mark.extended
+def test_long_line_of_unkeyed_jobs(engine: Engine, start: Start) -> None:
+    add_jobs(engine, *(brooq.Job("t", {"n": n}, priority=n % 3) for n in range(270)))
+    start({"fifo": True})
+    execute(engine, "DELETE FROM brooq_limit")  # the row is created again
+
+    eventually(all_settled(engine))
+    assert [claim.payload["n"] for claim in LeaseLog(engine).claims] == list(range(270))
+
+
+def hold_back(engine: Engine, topic: str, keys: int) -> None:
+    """Give each key a job that waits for its retry, and a ready one behind it."""
+    key = "generate_series::text"
+    insert_jobs(engine, "failed", count=keys, topic=topic, concurrency_key=key, available_at="now() + interval '1 h'")
+    insert_jobs(engine, "pending", count=keys, topic=topic, concurrency_key=key, created_at="now()")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("topics", "keys", "change"),
+    [(10, 1, "available_at = now()"), (1, 3_000, "state = 'canceled', updated_at = now()")],
+    ids=["retry is due", "canceled by SQL"],
+)
+def test_held_back_topics_are_claimed_only_after_a_change(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, topics: int, keys: int, change: str
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 3_600)
+    queue = make_queue(engine, poll_interval="1h")
+    for number in range(topics):
+        hold_back(engine, f"t{number}", keys)
+        queue.task(f"t{number}", fifo=True)(lambda: None)
+
+    def checks_without_claims() -> bool:
+        latest = [each for each in statements if "count_leases" in each or "brooq_limit" in each][-5:]
+        return len(latest) == 5 and all("count_leases" in each for each in latest)
+
+    with capture_statements(engine) as statements:
+        queue.start()
+        eventually(checks_without_claims)
+
+    execute(
+        engine, f"UPDATE job SET {change} WHERE topic = 't0' AND concurrency_key = '1' AND attempts = 1 RETURNING 1"
+    )
+
+    eventually(lambda: count_by_state(engine)["pending"] == topics * keys - 1)
+
+
+@pytest.mark.extended
+def test_unlocked_job_of_topic_without_keys_needs_no_change(
+    engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 3_600)
+    add_jobs(engine, brooq.Job("t"))
+    with engine.begin() as connection:
+        connection.execute(text("SELECT FROM job FOR UPDATE"))
+        start({"global_concurrency": 1})
+        await_statements(engine, "count_leases", 2)
+
+    wait_for_states(engine, done=1)
+
+
+@pytest.mark.extended
+def test_failing_check_does_not_stop_other_topics(engine: Engine, start: Start) -> None:
+    @event.listens_for(engine, "before_cursor_execute", named=True)
+    def time_out(statement: str, **_: Any) -> None:
+        if "count_leases" in statement:
+            time.sleep(0.6)
+            raise TimeoutError
+
+    add_jobs(engine, brooq.Job("t"), *(brooq.Job("plain") for _ in range(20)))
+    start({"fifo": True})
+
+    wait_for_states(engine, done=20, pending=1)
+
+
+@pytest.mark.extended
+def test_key_is_freed_by_deleting_its_first_job(engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.limits.FALLBACK_INTERVAL", 0.5)
+    hold_back(engine, "t", 1)
+    start({"fifo": True})
+    run_plain_jobs(engine)
+
+    execute(engine, "DELETE FROM job WHERE state = 'failed'")
+
+    wait_for_states(engine, done=1)

@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable
+import json
+import logging
+import threading
+from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import pytest
-from sqlalchemy import text
-from sqlalchemy.orm import Session
+from sqlalchemy import URL, create_engine, event, text
+from sqlalchemy.orm import Session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from tests.support.attempts import SINGLE_ATTEMPT, register, run_one
-from tests.support.sync_async import MakeHarness, only_sync, write_effect
+from tests.support.databases import IN_CURRENT_DATABASE
+from tests.support.sync_async import MakeHarness, QueueHarness, only_sync, write_effect
 from tests.support.waiting import eventually, job_row
+
+LOCK_WAIT = (
+    "SELECT extract(epoch FROM max(clock_timestamp() - waitstart))::float FROM pg_locks "
+    f"WHERE NOT granted AND {IN_CURRENT_DATABASE}"
+)
+WAIT_STARTS = f"SELECT waitstart FROM pg_locks WHERE NOT granted AND waitstart IS NOT NULL AND {IN_CURRENT_DATABASE}"
 
 
 @pytest.mark.parametrize(
@@ -119,120 +130,6 @@ def test_lost_lease_discards_chain(make_harness: MakeHarness) -> None:
 @pytest.mark.parametrize(
     ("make_harness", "level", "transactional"),
     [
-        ("sync", None, False),
-        pytest.param("async", "AUTOCOMMIT", False, marks=pytest.mark.extended),
-        pytest.param("sync", "SERIALIZABLE", True, marks=pytest.mark.extended),
-        pytest.param("async", None, True, marks=pytest.mark.extended),
-    ],
-    indirect=["make_harness"],
-)
-def test_callbacks_run_in_order_in_settling_transaction(
-    make_harness: MakeHarness, level: str | None, *, transactional: bool
-) -> None:
-    harness = make_harness(level=level, **SINGLE_ATTEMPT)
-    called: list[str] = []
-
-    def handle(claim: brooq.Claim) -> None:
-        def first(session: Session) -> None:
-            assert (harness.notes(), job_row(harness.engine, claim.id)["state"]) == ([], "processing")
-            called.append("first")
-            write_effect(session, 10)
-            claim.on_success(harness.callback(third))
-            claim.chain(brooq.Job("next", "from a callback"))
-
-        def second(session: Session) -> None:
-            called.append("second")
-            session.execute(text("UPDATE note SET n = n + 1 WHERE n = 10"))
-
-        def third(session: Session) -> None:
-            called.append("third")
-            session.add(brooq.Job("next", "added"))
-
-        claim.on_success(harness.callback(first))
-        claim.on_success(harness.callback(second))
-        claim.chain(brooq.Job("next", "chained"))
-
-    register(harness, handle, transactional=transactional)
-    (job_id,) = harness.add(brooq.Job("t"))
-    harness.start()
-
-    assert harness.wait_for_state(job_id, "done", "failed")["state"] == "done"
-    assert called == ["first", "second", "third"]
-    assert harness.notes() == ([1, 11] if transactional else [11])
-    assert {job.payload for job in harness.jobs("next")} == {"chained", "from a callback", "added"}
-    assert harness.outcomes("t") == {"done": 1}
-
-
-def raises(session: Session) -> None:
-    write_effect(session, 2)
-    raise ValueError("no")
-
-
-def fails_in_sql(session: Session) -> None:
-    write_effect(session, 2)
-    session.execute(text("SELECT 1/0"))
-
-
-def swallows(session: Session) -> None:
-    write_effect(session, 2)
-    with contextlib.suppress(Exception):
-        session.execute(text("SELECT 1/0"))
-
-
-def commits(session: Session) -> None:
-    write_effect(session, 2)
-    session.commit()
-
-
-def commits_connection(session: Session) -> None:
-    write_effect(session, 2)
-    session.connection().get_transaction().commit()  # type: ignore[union-attr] # there is one
-
-
-def rolls_back(session: Session) -> None:
-    session.rollback()
-
-
-def exits(session: Session) -> None:
-    write_effect(session, 2)
-    raise SystemExit(4)
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "callback", "error", "transactional"),
-    [
-        ("sync", raises, "ValueError: no", False),
-        pytest.param("async", fails_in_sql, "DataError: division by zero", True, marks=pytest.mark.extended),
-        pytest.param(
-            "sync", swallows, "InternalError: current transaction is aborted", True, marks=pytest.mark.extended
-        ),
-        pytest.param("async", commits, "TransactionMisused", False, marks=pytest.mark.extended),
-        pytest.param("sync", commits_connection, "TransactionMisused", False, marks=pytest.mark.extended),
-        pytest.param("sync", rolls_back, "TransactionMisused", True, marks=pytest.mark.extended),
-        pytest.param("async", rolls_back, "TransactionMisused", False, marks=pytest.mark.extended),
-        pytest.param("async", exits, "SystemExit: 4", False, marks=pytest.mark.extended),
-    ],
-    indirect=["make_harness"],
-)
-def test_failing_callback_fails_attempt_and_rolls_back(
-    make_harness: MakeHarness, callback: Callable[[Session], None], error: str, *, transactional: bool
-) -> None:
-    harness = make_harness(**SINGLE_ATTEMPT)
-
-    def handle(claim: brooq.Claim) -> None:
-        claim.chain(brooq.Job("next"))
-        claim.on_success(harness.callback(callback))
-
-    row = run_one(harness, handle, transactional=transactional)
-
-    assert row["state"] == ("dead" if error == "TransactionMisused" else "failed")
-    assert row["last_error"].startswith(error)
-    assert harness.jobs("next") == []
-
-
-@pytest.mark.parametrize(
-    ("make_harness", "level", "transactional"),
-    [
         ("async", "REPEATABLE READ", False),
         pytest.param("sync", None, False, marks=pytest.mark.extended),
         pytest.param("sync", "SERIALIZABLE", True, marks=pytest.mark.extended),
@@ -253,3 +150,254 @@ def test_chained_duplicate_is_ignored(make_harness: MakeHarness, level: str | No
 
     assert [(job.payload, job.idempotency_key) for job in harness.jobs("next")] == [("existing", "a"), ("new", "b")]
     assert [job.created for job in jobs] == [False, True, False]
+
+
+@contextmanager
+def longest_lock_wait(harness: QueueHarness) -> Any:
+    """Yield a function that returns the longest lock wait seen, in seconds."""
+    waits = [0.0]
+    stop = threading.Event()
+
+    def watch() -> None:
+        while not stop.wait(0.01):
+            waits.append(harness.scalar(LOCK_WAIT) or 0.0)
+
+    watcher = threading.Thread(target=watch)
+    watcher.start()
+    try:
+        yield lambda: max(waits)
+    finally:
+        stop.set()
+        watcher.join()
+
+
+@pytest.mark.extended
+@only_sync
+def test_contended_debounce_key_does_not_deadlock_the_application(make_harness: MakeHarness) -> None:
+    def debounced(key: str, payload: str) -> brooq.Job:
+        return brooq.Job("next", payload, debounce_key=key)
+
+    harness = make_harness(**SINGLE_ATTEMPT)
+    register(harness, lambda claim: claim.chain(debounced("a", "ours"), debounced("b", "ours")), transactional=False)
+    (job_id,) = harness.add(brooq.Job("t"))
+    with harness.engine.begin() as connection:
+        brooq.enqueue(connection, debounced("b", "theirs"))
+        harness.start()
+        eventually(lambda: harness.column(WAIT_STARTS))
+        brooq.enqueue(connection, debounced("a", "theirs"))
+
+    eventually(lambda: job_row(harness.engine, job_id)["state"] != "processing")
+    assert [job.payload for job in harness.jobs("next")] == ["ours", "ours"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("make_harness", "transactional", "committed"),
+    [("sync", False, True), ("sync", True, False), ("async", True, True)],
+    indirect=["make_harness"],
+)
+def test_contended_key_is_retried_with_short_lock_waits(
+    make_harness: MakeHarness, *, transactional: bool, committed: bool
+) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
+    register(
+        harness, lambda claim: claim.chain(brooq.Job("next", "ours", idempotency_key="k")), transactional=transactional
+    )
+    (job_id,) = harness.add(brooq.Job("t"))
+    with longest_lock_wait(harness) as longest, Session(harness.engine) as session:
+        session.add(brooq.Job("next", "theirs", idempotency_key="k"))
+        session.flush()
+        harness.start()
+        # Wait for the third try.
+        starts: set[Any] = set()
+        eventually(lambda: starts.update(harness.column(WAIT_STARTS)) or len(starts) >= 3)  # type: ignore[func-returns-value]
+        assert job_row(harness.engine, job_id)["state"] == "processing"
+        session.commit() if committed else session.rollback()
+        harness.wait_for_state(job_id, "done")
+
+    assert [job.payload for job in harness.jobs("next")] == ["theirs" if committed else "ours"]
+    assert 0.1 < longest() < 1.0
+    assert harness.outcomes("t") == {"done": 1}
+    assert harness.scalar("SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()") == 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("make_harness", "first", "transactional"),
+    [("sync", (), False), ("async", (brooq.Job("u"),), False), ("sync", (), True)],
+    indirect=["make_harness"],
+)
+def test_chain_after_handler_returned_is_rejected(
+    make_harness: MakeHarness, first: tuple[brooq.Job, ...], *, transactional: bool
+) -> None:
+    harness = make_harness(**SINGLE_ATTEMPT)
+    claims: list[brooq.Claim] = []
+
+    def body(claim: brooq.Claim) -> None:
+        claims.append(claim)
+        claim.chain(*(brooq.Job(job.topic) for job in first))
+
+    run_one(harness, body, transactional=transactional)
+
+    with pytest.raises(brooq.LifecycleError, match=r"chain\(\) was called after the handler of t .* had returned"):
+        claims[0].chain(brooq.Job("u"))
+    with pytest.raises(brooq.LifecycleError, match=r"on_success\(\) was called after"):
+        claims[0].on_success(print)
+
+
+@pytest.mark.extended
+@only_sync
+def test_chained_jobs_run_without_polling(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=1, poll_interval="10m")
+    harness.ordinary("0", lambda claim: claim.chain(brooq.Job("1")))
+    harness.ordinary("1", lambda claim: claim.chain(brooq.Job("2", idempotency_key="k")))
+    harness.transactional("2", lambda _, session: write_effect(session, 1))
+    harness.add(brooq.Job("0"))
+
+    harness.start()
+
+    eventually(lambda: harness.notes() == [1])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("make_harness", "transactional"), [("sync", False), ("async", True)], indirect=["make_harness"]
+)
+def test_result_rejected_by_server_is_dropped(
+    make_harness: MakeHarness, caplog: pytest.LogCaptureFixture, *, transactional: bool
+) -> None:
+    harness = make_harness(engine_options={"json_serializer": lambda value: "1" + "0" * value}, max_attempts=1)
+
+    def handle(claim: brooq.Claim) -> int:
+        claim.chain(brooq.Job("next", 1))
+        return 200_000
+
+    if transactional:
+        harness.transactional("t", lambda claim, _: handle(claim), keep_result=True)
+    else:
+        harness.ordinary("t", handle, keep_result=True)
+    (job_id,) = harness.add(brooq.Job("t"))
+    harness.start()
+
+    row = harness.wait_for_state(job_id, "done", "dead")
+    assert (row["state"], row["result"], harness.outcomes("t")) == ("done", None, {"done": 1})
+    assert len(harness.jobs("next")) == 1
+    assert [record for record in caplog.records if record.levelno == logging.ERROR and "result" in record.message]
+
+
+@pytest.mark.extended
+@only_sync
+def test_session_of_a_chain_is_created_in_the_context_of_its_handler(make_harness: MakeHarness) -> None:
+    tenant: ContextVar[str] = ContextVar("tenant")
+
+    def make_session() -> Session:
+        return Session(harness.sync_engine, info={"tenant": tenant.get()})
+
+    def handle(claim: brooq.Claim) -> None:
+        tenant.set("acme")
+        claim.chain(brooq.Job("next"))
+
+    harness = make_harness(queue_options={"session_factory": make_session}, **SINGLE_ATTEMPT)
+
+    assert run_one(harness, handle, transactional=False)["state"] == "done"
+    assert len(harness.jobs("next")) == 1
+
+
+@pytest.mark.extended
+@only_sync
+@pytest.mark.parametrize("source", ["after_begin", "begin", "checkout", "connect_args"])
+def test_chain_is_inserted_with_the_settings_of_the_application(
+    make_harness: MakeHarness, database_url: URL, source: str
+) -> None:
+    tenant, sessions, worker_engine = ContextVar("tenant", default=""), sessionmaker(), create_engine(database_url)
+
+    def set_tenant(driver: Any) -> None:
+        if tenant.get():
+            driver.execute("SELECT set_config('app.tenant', %s, false)", [tenant.get()])
+
+    def handle(claim: brooq.Claim) -> None:
+        tenant.set("acme")
+        claim.chain(brooq.Job("next"))
+
+    if source == "connect_args":
+        options = {"connect_args": {"options": "-c app.tenant=acme"}}
+        harness = make_harness(engine_options=options, queue_options={"worker_engine": worker_engine})
+    else:
+        harness = make_harness(queue_options={"session_factory": sessions})
+        target = sessions if source == "after_begin" else harness.sync_engine
+        event.listen(target, source, lambda *args: set_tenant(args[0] if source == "checkout" else args[-1].connection))
+    with harness.engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD tenant text DEFAULT current_setting('app.tenant', true)"))
+
+    run_one(harness, handle, transactional=False)
+    worker_engine.dispose()
+
+    assert [job.tenant for job in harness.jobs("next")] == ["acme"]
+
+
+def strict_serializer(value: Any) -> str:
+    def reject(value: object) -> Any:
+        raise ValueError(f"cannot serialize {value!r}")
+
+    return json.dumps(value, default=reject)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("make_harness", "level", "transactional"),
+    [("sync", "AUTOCOMMIT", False), ("async", "AUTOCOMMIT", False), ("sync", None, True)],
+    indirect=["make_harness"],
+)
+def test_invalid_chained_job_fails_attempt_and_rolls_back(
+    make_harness: MakeHarness, level: str | None, *, transactional: bool
+) -> None:
+    harness = make_harness(level=level, engine_options={"json_serializer": strict_serializer}, **SINGLE_ATTEMPT)
+
+    def handle(claim: brooq.Claim) -> None:
+        claim.chain(brooq.Job("next", "valid"), job := brooq.Job("next", {}), brooq.Job("next", idempotency_key="k"))
+        job.payload["value"] = {1}
+
+    row = run_one(harness, handle, transactional=transactional)
+
+    assert (row["state"], harness.jobs("next")) == ("dead", [])
+    assert row["last_error"].startswith("PayloadError")
+
+
+@pytest.mark.extended
+@only_sync
+def test_blocked_chain_does_not_hold_up_other_jobs(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=8)
+    with harness.engine.connect() as other:
+        brooq.enqueue(other, blocked := brooq.Job("blocked"))
+        first, *others = start_parents(harness, blocked, brooq.Job("next"), None)
+        for job_id in [*others, *harness.add(brooq.Job("t", 2))]:
+            harness.wait_for_state(job_id, "done")
+        assert job_row(harness.engine, first)["state"] == "processing"
+
+    assert (harness.outcomes("t"), len(harness.jobs("blocked"))) == ({"done": 4}, 1)
+
+
+@pytest.mark.extended
+@only_sync
+def test_rejected_chain_fails_only_its_own_attempt(make_harness: MakeHarness) -> None:
+    harness = make_harness(workers=8)
+    with harness.engine.begin() as connection:
+        connection.execute(text("ALTER TABLE job ADD CONSTRAINT not_bad CHECK (topic <> 'bad')"))
+
+    ids = start_parents(harness, brooq.Job("bad"), brooq.Job("next"), None)
+
+    assert "not_bad" in harness.wait_for_state(ids[0], "dead")["last_error"]
+    assert (harness.outcomes("t"), len(harness.jobs("next"))) == ({"dead": 1, "done": 2}, 1)
+
+
+def start_parents(harness: QueueHarness, *chained: brooq.Job | None) -> list[UUID]:
+    """Start a parent for each of *chained*, and return their ids."""
+
+    def handle(claim: brooq.Claim) -> None:
+        if job := chained[claim.payload]:
+            claim.chain(job)
+
+    harness.ordinary("t", handle, max_attempts=1, as_handler=True)
+    ids = harness.add(*(brooq.Job("t", n) for n in range(len(chained))))
+    harness.start()
+    return ids

@@ -27,8 +27,6 @@ from tests.support.queues import add_jobs, count_by_state
 from tests.support.schedules import run_sql
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = [pytest.mark.extended, pytest.mark.usefixtures("pool_app")]
-
 
 def add_due_schedule(engine: Engine, seconds: float) -> None:
     with Session(engine) as session, session.begin():
@@ -36,9 +34,8 @@ def add_due_schedule(engine: Engine, seconds: float) -> None:
     run_sql(engine, "UPDATE brooq_schedule SET next_at = now() - interval '1h', fired_until = now() - interval '1h'")
 
 
-# -- pools and bursts
-
-
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_pool_applies_max_requeues_of_other_topics(engine: Engine) -> None:
     add_jobs(engine, Job("freeze"))
     lease = "locked_by = 'gone', claimed_at = now(), locked_until = now()"
@@ -48,6 +45,8 @@ def test_pool_applies_max_requeues_of_other_topics(engine: Engine) -> None:
     assert count_by_state(engine) == {"dead": 1}
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_ignores_jobs_that_cannot_run(engine: Engine, session: Session) -> None:
     brooq.pause(session, "mail.bulk")
     session.commit()
@@ -62,6 +61,8 @@ def test_burst_ignores_jobs_that_cannot_run(engine: Engine, session: Session) ->
     assert count_by_state(engine) == {"pending": 8, "canceled": 1}
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_waits_for_limits_and_children(engine: Engine) -> None:
     jobs = [Job("limited") for _ in range(4)]
     for _ in range(3):
@@ -72,6 +73,8 @@ def test_burst_waits_for_limits_and_children(engine: Engine) -> None:
     assert count_by_state(engine) == {"done": 8, "canceled": 1}
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 @pytest.mark.parametrize("topic", ["mail.send", "ordered"])
 def test_burst_waits_for_a_locked_job(engine: Engine, session: Session, topic: str) -> None:
     add_jobs(engine, Job(topic, concurrency_key="a", delay="1h"), Job(topic, concurrency_key="b"))
@@ -95,6 +98,8 @@ def lose_workers(engine: Engine, requeues: int) -> None:
     run_sql(engine, f"UPDATE job SET state = 'processing', attempts = {requeues + 1}, requeues = {requeues}, {lease}")
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_runs_jobs_at_once_after_their_second_requeue(engine: Engine) -> None:
     ids = add_jobs(engine, Job("mail.send"), Job("ordered"), Job("limited"))
     lose_workers(engine, requeues=1)
@@ -103,6 +108,8 @@ def test_burst_runs_jobs_at_once_after_their_second_requeue(engine: Engine) -> N
     assert states(engine, ids) == ["done"] * 3
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 @pytest.mark.parametrize("requeues", [2, 5])
 def test_burst_does_not_wait_for_a_requeued_job_that_snoozes(engine: Engine, requeues: int) -> None:
     ids = add_jobs(engine, Job("snooze"), Job("mail.send"))
@@ -112,6 +119,8 @@ def test_burst_does_not_wait_for_a_requeued_job_that_snoozes(engine: Engine, req
     assert states(engine, ids) == ["pending", "done"]
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_without_a_supervisor_leaves_a_crashing_job_behind(engine: Engine) -> None:
     crash, unserved = add_jobs(engine, Job("crash"), Job("unserved"))
     lose_workers(engine, requeues=2)
@@ -124,6 +133,8 @@ def test_burst_without_a_supervisor_leaves_a_crashing_job_behind(engine: Engine)
     assert f"Error: unserved {unserved}" not in worker.err
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 @pytest.mark.parametrize(
     ("topic", "payload", "options"),
     [
@@ -143,12 +154,16 @@ def test_burst_runs_the_jobs_beside_a_crashing_one(
     assert worker.err.count("Error: ") == worker.err.count(f"Error: {topic} {crash}") == 1
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_ends_if_its_process_crashes_while_loading(engine: Engine) -> None:
     Path("shop.py").write_text("import os; os.kill(os.getpid(), 9)")
     with start(engine, "--burst", "--processes=2") as worker:
         assert worker.process.wait(WAIT_TIMEOUT) == 1
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_does_not_wait_for_jobs_that_the_database_rejects(engine: Engine) -> None:
     add_jobs(engine, Job("mail.bulk"))
     lose_workers(engine, requeues=0)
@@ -159,6 +174,8 @@ def test_burst_does_not_wait_for_jobs_that_the_database_rejects(engine: Engine) 
     assert count_by_state(engine) == {"processing": 1, "pending": 2, "done": 1}
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
     add_jobs(engine, Job("mail.send"))
     lease = "locked_by = 'gone', claimed_at = now(), locked_until = now() + interval '0.8s'"
@@ -168,6 +185,8 @@ def test_burst_finishes_the_job_of_a_crashed_worker(engine: Engine) -> None:
     assert count_by_state(engine) == {"done": 1}
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_burst_waits_only_for_releasable_children(engine: Engine) -> None:
     failed = chain(30, "unserved")
     add_jobs(engine, Job("mail.send", after=failed[-1:]), Job("mail.send", after=[Job("mail.send", delay="1h")]))
@@ -177,9 +196,8 @@ def test_burst_waits_only_for_releasable_children(engine: Engine) -> None:
     assert count_by_state(engine) == {"dead": 1, "canceled": 29, "done": 1, "pending": 2}
 
 
-# -- recycling
-
-
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_max_jobs_in_a_burst_of_two_processes(engine: Engine) -> None:
     add_due_schedule(engine, seconds=3)  # longer than a stopping worker would wait
     add_jobs(engine, *(Job("mail.send", priority=-1) for _ in range(6)), Job("limited"))
@@ -191,6 +209,8 @@ def test_max_jobs_in_a_burst_of_two_processes(engine: Engine) -> None:
     assert "ERROR" not in worker.err
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_leaking_handler_finishes_every_job_in_one_attempt(engine: Engine) -> None:
     add_jobs(engine, *(Job("leak") for _ in range(30)))
     with start(engine, "--burst", "--max-memory=300MB", "--prefetch=10", "--workers=4") as worker:
@@ -200,9 +220,8 @@ def test_leaking_handler_finishes_every_job_in_one_attempt(engine: Engine) -> No
     assert max(Counter(run_sql(engine, "SELECT result FROM job")).values()) <= 300 // 50 + 4
 
 
-# -- hard time limits
-
-
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_overrunning_handler_is_killed_before_its_retry(engine: Engine) -> None:
     with start(engine, "--processes=1", "--workers=4", "--shutdown-grace=2s") as worker:
         (quick, pid), (slow, _) = start_waiting(engine, "quick"), start_waiting(engine, "slow")
@@ -220,6 +239,8 @@ def test_overrunning_handler_is_killed_before_its_retry(engine: Engine) -> None:
         assert worker.end() == 0
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_jobs_of_a_dead_process_are_requeued_at_once(engine: Engine, processes: int) -> None:
     with start(engine, f"--processes={processes}", "--lease=1h") as worker:
@@ -234,6 +255,8 @@ def test_jobs_of_a_dead_process_are_requeued_at_once(engine: Engine, processes: 
         assert worker.end() == 0
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_job_gets_away_from_one_that_kills_its_process(engine: Engine) -> None:
     crash, healthy = add_jobs(engine, Job("crash"), Job("mail.send", {"seconds": 0.3}))
     no_delay = "import sqlalchemy_brooq.cli.supervisor.parent as parent; parent.STABLE_UPTIME = 0"
@@ -244,6 +267,8 @@ def test_job_gets_away_from_one_that_kills_its_process(engine: Engine) -> None:
         assert job_row(engine, crash)["state"] != "dead"
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_only_a_handler_that_ignores_its_cancel_is_killed(engine: Engine, session: Session) -> None:
     with start(engine, "--processes=1", "--shutdown-grace=1h", QUEUE_WATCHDOG_GRACE="300ms") as worker:
         job_id, pid = start_waiting(engine, "never")
@@ -257,6 +282,8 @@ def test_only_a_handler_that_ignores_its_cancel_is_killed(engine: Engine, sessio
         assert worker.end() == 0
 
 
+@pytest.mark.extended
+@pytest.mark.usefixtures("pool_app")
 def test_handler_that_holds_the_gil_ends_dead(engine: Engine) -> None:
     (frozen,) = add_jobs(engine, Job("freeze"))
     with start(engine, "--processes=2", "--lease=2s", QUEUE_REAPER_PERIOD="200ms") as worker:
@@ -264,3 +291,27 @@ def test_handler_that_holds_the_gil_ends_dead(engine: Engine) -> None:
         assert serving_pid(engine)
         eventually(lambda: worker.err.count("SIGKILL; replacing") >= 2)
         assert worker.end() == 0
+
+
+@pytest.mark.usefixtures("pool_app")
+def test_pool_serves_only_its_topics(engine: Engine) -> None:
+    ids = add_jobs(engine, Job("mail.send"), Job("limited"), Job("mail.bulk"), Job("ordered"))
+    result = burst(engine, "--topic=mail.*", "--topic=limited", "--exclude-topic=*.bulk")
+
+    assert result.code == 0
+    assert " serves limited, mail.send in " in result.out
+    assert states(engine, ids) == ["done", "done", "pending", "pending"]
+
+
+@pytest.mark.usefixtures("pool_app")
+def test_invalid_options(engine: Engine) -> None:
+    for options, message in [
+        ("--topic=mail.* --topic=emial", "'emial' matches none"),
+        ("--exclude-topic=emial", "'emial' matches none"),
+        ("--exclude-topic=*", "no topic"),
+        ("--reload", "--reload"),
+        *((f"--max-memory={size}", f"got '{size}'") for size in ("300", "0MB", "1,5GB", "much")),
+        *((f"--max-memory={size}", "only on the command line") for size in ("300M", "1.5GiB", "9kb")),
+    ]:
+        result = burst(engine, *options.split())
+        assert (result.code, message in result.error) == (2, True), result

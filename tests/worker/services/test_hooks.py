@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Engine
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.worker.services import hooks
+from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
-from tests.support.failed_jobs import add_failed, hook_of
+from tests.support.commands import invoke
+from tests.support.failed_jobs import add_failed, hook_of, replay
 from tests.support.graphs import edges, end, open_resolver, resolve, statuses
-from tests.support.queues import count_rows
+from tests.support.logs import logged_events
+from tests.support.queues import add_jobs, count_by_state, count_rows, fast_config, transactions_on
 from tests.support.recording import capture_notifications, capture_statements
 from tests.support.rows import insert_jobs
-from tests.support.waiting import job_row
+from tests.support.waiting import eventually, job_row
 
 
 def test_hook_has_the_payload_headers_and_priority_and_nothing_else(engine: Engine) -> None:
@@ -73,3 +85,123 @@ def test_batch_shrinks_after_a_timeout(engine: Engine) -> None:
     resolve(engine, 10)
 
     assert count_rows(engine, "job WHERE topic = 'hook'") == 3
+
+
+def parents(engine: Engine, job_id: UUID) -> list[UUID]:
+    return [parent for child, parent, _ in edges(engine) if child == job_id]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("timing", ["NOT DEFERRABLE", "INITIALLY DEFERRED"])
+def test_locked_and_rejected_jobs_do_not_hold_up_others(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, timing: str
+) -> None:
+    monkeypatch.setattr(hooks, "CHUNK_SIZE", 2)
+    ids = add_jobs(engine, *(Job("t", n, on_failure="hook") for n in range(7)))
+    end(engine, "canceled", *ids)
+    run_sql(
+        engine,
+        "CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'no'; END $$;"
+        f"CREATE CONSTRAINT TRIGGER reject AFTER INSERT ON job {timing} FOR EACH ROW WHEN (NEW.payload = '2')"
+        " EXECUTE FUNCTION reject()",
+    )
+
+    with engine.begin() as other, open_resolver(engine) as service:
+        other.execute(text("SELECT FROM job WHERE payload IN ('0', '1') FOR UPDATE"))
+        for _ in range(2):
+            while service.run_once() == 0:
+                pass
+
+    assert [n for n, job_id in enumerate(ids) if not hook_of(engine, job_id)] == [0, 1, 2]
+    assert [record.job_id for record in logged_events(caplog, "JobRejected")] == [str(ids[2])]
+    run_sql(engine, "DROP TRIGGER reject ON job")
+    resolve(engine, 2)
+    assert count_rows(engine, "job WHERE topic = 'hook'") == 7
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("replayed_after", [0, 2, 4])
+def test_parent_is_never_a_replay(engine: Engine, replayed_after: int) -> None:
+    (job_id,) = add_failed(engine)
+    hook_copies = []
+    steps: list[Callable[[], object]] = [
+        lambda: resolve(engine),
+        lambda: end(engine, "canceled", hook_of(engine, job_id)),
+        lambda: hook_copies.append(replay(engine, hook_of(engine, job_id))),
+        lambda: resolve(engine, 2),
+    ]
+    steps.insert(replayed_after, lambda: replay(engine, job_id))
+
+    for step in steps:
+        step()
+    end(engine, "dead", *hook_copies)
+    hook_copies.append(replay(engine, hook_copies[0]))
+    resolve(engine, 2)
+
+    assert [parents(engine, hook) for hook in (hook_of(engine, job_id), *hook_copies)] == [[job_id]] * 3
+    assert statuses(engine, hook_copies[-1]) == ["ready"]
+    assert count_rows(engine, "job WHERE topic = 'hook'") == 3
+
+
+@pytest.mark.extended
+def test_retention_keeps_the_failed_job_until_its_hook_has_succeeded(engine: Engine) -> None:
+    def purge(**settings: Any) -> None:
+        run_sql(engine, "UPDATE job SET updated_at = now() - interval '1 year'")
+        for _ in range(2):
+            Retention(transactions_on(engine), fast_config(**settings), lambda *_: None).run_once()
+
+    ids = add_failed(engine, 2)
+    purge()
+    resolve(engine)
+    purge()
+    assert statuses(engine, *ids) == ["dead", "dead"]
+
+    end(engine, "done", hook_of(engine, ids[0]))
+    end(engine, "canceled", hook_of(engine, ids[1]))
+    purge(retention_ttl_canceled="0s", retention_ttl_done="0s")
+    assert statuses(engine, *ids) == ["deleted", "dead"]
+
+    purge()
+    assert count_rows(engine, "job") == count_rows(engine, "brooq_dependency") == 0
+
+
+@pytest.mark.extended
+def test_burst_runs_hooks(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "import sqlalchemy_brooq as brooq\n"
+        "queue = brooq.Queue()\n"
+        "queue.task('hook')(lambda: None)\n"
+        "queue.task('fail', max_attempts=1)(lambda: 1 / 0)\n"
+    )
+    add_jobs(engine, Job("hook", depends_on=[Job("fail", on_failure="hook")], on_failure="hook"))
+    (locked,) = add_failed(engine)
+
+    with engine.connect() as other:
+        other.execute(text("SELECT FROM job WHERE id = :id FOR UPDATE"), {"id": locked})
+
+        def unlock() -> None:
+            eventually(lambda: count_by_state(engine).get("done") == 2)
+            threading.Event().wait(1)  # in which a burst that ignored the job would end
+            other.rollback()
+
+        thread = threading.Thread(target=unlock)
+        thread.start()
+        result = invoke("run", "shop:queue", "--burst", "--listen=off", url=engine.url, cwd=tmp_path)
+        thread.join()
+
+    assert result.code == 0, result.err
+    assert count_by_state(engine) == {"dead": 2, "canceled": 1, "done": 3}
+
+
+@pytest.mark.extended
+def test_burst_does_not_wait_for_a_rejected_hook(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "import sqlalchemy_brooq as brooq\nqueue = brooq.Queue()\nqueue.register('hook', lambda _: None)\n"
+    )
+    add_failed(engine)
+    add_failed(engine, payload="'2'")
+    run_sql(engine, "ALTER TABLE job ADD CHECK (topic <> 'hook' OR payload <> '2')")
+
+    result = invoke("run", "shop:queue", "--burst", "--listen=off", url=engine.url, cwd=tmp_path)
+
+    assert (result.code, count_by_state(engine)) == (0, {"dead": 2, "done": 1})

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.config.options import HandlerOptions
+from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
@@ -27,8 +28,10 @@ from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
 from sqlalchemy_brooq.worker.services.leases import Heartbeat
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import START, Backlog, DispatchResult, JobStore, ReapedJob, SearchResult
+from tests.support.catalogs import run_sql
 from tests.support.handlers import BlockingHandler
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.recording import await_statements
 from tests.support.stores import claim as claim_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -246,3 +249,94 @@ def test_shutdown_runs_final_orphan_search() -> None:
     dispatcher.run_once()
     assert store.searches == 2
     assert dispatcher.is_finished()
+
+
+@pytest.mark.extended
+def test_locked_row_does_not_delay_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
+    ids = add_jobs(engine, *(brooq.Job("t", n) for n in range(4)))
+    finish = threading.Event()
+    started = threading.Barrier(5)
+
+    def handle(claim: brooq.Claim) -> None:
+        started.wait(WAIT_TIMEOUT)
+        while not finish.is_set():
+            claim.wait(0.01)
+
+    queue = make_queue(engine, lease=SHORT_LEASE, reaper_period="50ms")
+    queue.register("t", handle)
+    queue.start()
+    started.wait(WAIT_TIMEOUT)
+
+    with Session(engine) as session, session.begin():
+        brooq.cancel(session, ids[0])  # keeps the row locked for longer than the lease
+        first = {job_id: job_row(engine, job_id)["locked_until"] for job_id in ids[1:]}
+        eventually(
+            lambda: all(job_row(engine, job_id)["locked_until"] - first[job_id] > SHORT_LEASE for job_id in ids[1:])
+        )
+        finish.set()
+        eventually(lambda: count_by_state(engine) == {"done": 3, "processing": 1})
+
+    eventually(lambda: count_by_state(engine) == {"done": 3, "canceled": 1})
+    assert {job_row(engine, job_id)["attempts"] for job_id in ids} == {1}
+
+
+@pytest.mark.extended
+def test_outcome_is_written_after_row_is_unlocked(engine: Engine, make_queue: MakeQueue) -> None:
+    recorder = BlockingHandler()
+    queue = make_queue(engine)
+    job_id = recorder.run(engine, queue)
+
+    with engine.begin() as connection:
+        connection.execute(text("SELECT 1 FROM job WHERE id = :id FOR UPDATE"), {"id": job_id})
+        recorder.release.set()
+        assert recorder.ended.acquire(timeout=WAIT_TIMEOUT)
+        await_statements(queue_state(queue).worker_engine(), "outcome_id")  # the dispatcher's retries
+        assert job_row(engine, job_id)["state"] == "processing"
+
+    eventually(all_settled(engine))
+    assert job_row(engine, job_id)["attempts"] == 1
+
+
+@pytest.mark.extended
+def test_leases_are_renewed_during_shutdown(engine: Engine, make_queue: MakeQueue) -> None:
+    recorder = BlockingHandler(interruptible=False)
+    queue = make_queue(engine, lease=SHORT_LEASE)
+    other = make_queue(engine)  # its reaper would requeue the job if the lease expired
+    other.register("other", lambda claim: None)
+    other.start()
+    job_id = recorder.run(engine, queue)
+    stopping = threading.Thread(target=queue.stop)
+    stopping.start()
+    first = job_row(engine, job_id)["locked_until"]
+
+    eventually(lambda: job_row(engine, job_id)["locked_until"] - first > SHORT_LEASE)
+    recorder.release.set()
+    stopping.join(WAIT_TIMEOUT)
+
+    row = job_row(engine, job_id)
+    assert (row["state"], row["attempts"], row["requeues"]) == ("done", 1, 0)
+
+
+@pytest.mark.extended
+def test_leases_are_reaped_although_expired_jobs_cannot_be_canceled(engine: Engine, make_queue: MakeQueue) -> None:
+    run_sql(
+        engine,
+        "CREATE SEQUENCE failures;"
+        "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS"
+        " $$ BEGIN PERFORM nextval('failures'); RAISE query_canceled; END $$;"
+        "CREATE TRIGGER fail BEFORE UPDATE ON job FOR EACH ROW WHEN (NEW.state = 'canceled') EXECUTE FUNCTION fail();"
+        "INSERT INTO job (topic, expires_at) VALUES ('other', now())",
+    )
+    queue = make_queue(engine, reaper_period="100ms")
+    queue.register("t", lambda _claim: None)
+    queue.start()
+    with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+        eventually(lambda: connection.scalar(text("SELECT is_called FROM failures")))
+        job_id = connection.scalar(
+            text(
+                "INSERT INTO job (topic, state, attempts, locked_by, locked_until, claimed_at)"
+                " VALUES ('t', 'processing', 1, 'gone', now(), now()) RETURNING id"
+            )
+        )
+
+    eventually(lambda: job_row(engine, job_id)["state"] == "done")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -14,9 +15,28 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.worker.claiming.search import FOLLOW_UP_DELAY
-from tests.support.enqueuers import Enqueue, entry_points
+from tests.support.entry_points import create_job_in_state
 from tests.support.queues import MakeQueue
-from tests.support.recording import Notifications, committed_jobs
+from tests.support.recording import Notifications, capture_commits, committed_jobs
+
+Enqueue = Callable[[Job], Any]
+
+
+def entry_points(engine: Engine, queue: brooq.Queue) -> dict[str, Enqueue]:
+    def by_add(job: Job) -> None:
+        with Session(engine) as session:
+            session.add(job)
+            session.commit()
+
+    def by_enqueue(job: Job) -> None:
+        with Session(engine) as session, session.begin():
+            brooq.enqueue(session, job)
+
+    def by_connection(job: Job) -> None:
+        with engine.begin() as connection:
+            brooq.enqueue(connection, job)
+
+    return {"add": by_add, "enqueue": by_enqueue, "connection": by_connection, "queue": queue.enqueue}
 
 
 @pytest.fixture(params=["add", pytest.param("connection", marks=pytest.mark.extended)])
@@ -106,3 +126,67 @@ def test_failed_savepoint_of_notification_fails_commit(engine: Engine) -> None:
             connection.commit()
 
     assert committed_jobs(engine) == []
+
+
+@pytest.fixture
+def expire_throttle(long_throttle: None, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """A function that ends the throttle interval, as if time had passed."""
+    return lambda *_: monkeypatch.setattr(notify, "THROTTLE_INTERVAL", 0.0)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("method", ["enqueue", "replay", "joined session"])
+def test_long_transaction_notifies(
+    engine: Engine, notifications: Notifications, expire_throttle: Callable[..., None], method: str
+) -> None:
+    with engine.begin() as connection:
+        brooq.enqueue(connection, Job("t"))
+
+    with engine.begin() as connection:
+        if method == "enqueue":
+            brooq.enqueue(connection, Job("t"))
+        elif method == "replay":
+            brooq.replay(connection, create_job_in_state(engine, "dead"))
+        else:
+            with Session(connection) as session, session.begin():
+                session.add(Job("t"))
+        expire_throttle()
+
+    assert notifications() == ["t", "t"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("notify_fails", [False, True])
+def test_slow_session_commit_notifies(
+    engine: Engine,
+    session: Session,
+    notifications: Notifications,
+    expire_throttle: Callable[..., None],
+    notify_fails: bool,
+) -> None:
+    session.add(Job("t"))
+    session.commit()
+
+    with session.begin():
+        session.add(Job("t"))
+        event.listen(session.connection(), "commit", expire_throttle)
+        if notify_fails:
+            event.listen(session.connection(), "before_cursor_execute", break_notify, retval=True)
+
+    assert notifications() == (["t"] if notify_fails else ["t", "t"])
+    assert len(committed_jobs(engine)) == 2
+
+
+def break_notify(_connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> tuple[str, Any]:
+    return "SELECT 1 / 0" if "pg_notify" in statement else statement, parameters
+
+
+@pytest.mark.extended
+def test_commit_of_aborted_connection_reports_nothing(engine: Engine, notifications: Notifications) -> None:
+    with engine.connect() as connection, capture_commits() as commits:
+        brooq.enqueue(connection, Job("t"))
+        with pytest.raises(DataError):
+            connection.execute(text("SELECT 1 / 0"))
+        connection.commit()
+
+    assert (committed_jobs(engine), notifications(), commits) == ([], [], [])
