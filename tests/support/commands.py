@@ -223,6 +223,8 @@ class RunningWorker:
         with suppress(ProcessLookupError):
             self.process.kill()
         self.process.wait()
+        show_log(self._out)
+        show_log(self._err)
 
     @property
     def out(self) -> str:
@@ -256,6 +258,12 @@ class RunningWorker:
         code = self.process.wait(timeout)
         assert not has_crashed(self.err + self.out), self.err
         return code
+
+
+def show_log(path: Path) -> None:
+    """Print the end of a process's log, which pytest shows if the test fails."""
+    if lines := path.read_text(errors="replace").splitlines():
+        print(f"--- {path}", *lines[-100:], sep="\n")  # noqa: T201
 
 
 def has_crashed(output: str) -> bool:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Mapping
+from types import FrameType
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -15,6 +17,7 @@ T = TypeVar("T")
 WAIT_TIMEOUT: Final = 120.0
 """Seconds to wait for a condition. Generous, because only a failing test waits this long."""
 LATENCY_TRIES: Final = 5
+MAX_VALUE_LENGTH: Final = 2000
 
 
 def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, message: str = "condition not met") -> T:
@@ -28,10 +31,35 @@ def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, messag
     while not (value := predicate()):
         finished = time.monotonic()
         if finished > deadline:
-            pytest.fail(f"{message}: still {value!r} after {timeout:g} s")
+            pytest.fail(f"{message}: still {value!r} after {timeout:g} s\n{_explain(predicate)}")
         time.sleep(max(0.01, 2 * (finished - started)))
         started = time.monotonic()
     return value
+
+
+def _explain(predicate: Callable[[], object]) -> str:
+    """Call *predicate* once more, and list its variables and the results of the Python functions that it calls.
+
+    Most predicates are comparisons, whose own value is only ``False``.
+    """
+    lines: list[str] = []
+    here = sys._getframe()
+
+    def record(frame: FrameType, event: str, result: object) -> None:
+        if event != "return" or frame.f_back is None:
+            return
+        if frame.f_back is here:
+            lines.extend(f"{name} = {value!r}" for name, value in frame.f_locals.items())
+        elif frame.f_back.f_back is here:
+            lines.append(f"{frame.f_code.co_name}() returned {result!r}")
+
+    previous = sys.getprofile()
+    sys.setprofile(record)
+    try:
+        predicate()
+    finally:
+        sys.setprofile(previous)
+    return "\n".join(f"  {line[:MAX_VALUE_LENGTH]}" for line in lines)
 
 
 def assert_faster(measure: Callable[[], float], seconds: float) -> None:
