@@ -186,7 +186,7 @@ class Claim:
 
         Raises:
             TypeError: An argument is not a `Job`.
-            LifecycleError: The handler has already returned.
+            LifecycleError: The handler has already returned, or the caller is the function of a step.
         """
         for job in jobs:
             if not isinstance(job, Job):
@@ -204,7 +204,7 @@ class Claim:
 
         Raises:
             TypeError: *callback* is not callable.
-            LifecycleError: The handler has already returned.
+            LifecycleError: The handler has already returned, or the caller is the function of a step.
         """
         if not callable(callback):
             raise mark_misuse(TypeError(f"on_success() expects a callable, got {type(callback).__name__}"))
@@ -281,7 +281,7 @@ class Claim:
 
         A step runs at least once: if the worker dies before the result is stored, it runs again. A new result is
         progress, which renews the job's attempts and restarts its time limits. Calls to `chain` and `on_success` belong
-        to one attempt, so make them outside of steps.
+        to one attempt, so inside *function* they make the job ``dead``.
 
         If *function* raises an ``Exception`` that the task's options would retry, the attempt ends with that exception,
         and the handler does not see it. Otherwise the failure is final, and is stored like a result.
@@ -302,7 +302,8 @@ class Claim:
             Interruption: The handler was interrupted, or the worker is stopping and starts no further step.
             LifecycleError: *name* was already used in this attempt, or the handler is transactional or async. The job
                 is then ``dead``, even if you catch this.
-            PayloadError: The result cannot be stored as JSON. The job is then ``dead``, even if you catch this.
+            PayloadError: The result cannot be stored as JSON, or would arrive as a ``dict`` because it does not fit
+                its annotated dataclass or model. The job is then ``dead``, even if you catch this.
         """
         return cast("_R", self._steps().step(name, partial(function, *args, **kwargs)))
 
@@ -374,6 +375,8 @@ class Claim:
     def _require_open(self, method: str) -> None:
         if self._state.closed:
             raise LifecycleError(f"{method} was called after the handler of {self.topic} {self.id} had returned")
+        if self._state.steps is not None:
+            self._state.steps.require_outside_step(method)
 
 
 class Steps(Protocol):
@@ -382,6 +385,8 @@ class Steps(Protocol):
     def finish(self, error: BaseException | None) -> BaseException | None: ...  # noqa: D102
     async def afinish(self, error: BaseException | None) -> BaseException | None: ...  # noqa: D102
     def take_ending(self) -> BaseException | None: ...  # noqa: D102
+    def is_due_to_failure(self, error: BaseException) -> bool: ...  # noqa: D102
+    def require_outside_step(self, method: str) -> None: ...  # noqa: D102
     def parents(self) -> list[Parent]: ...  # noqa: D102
     async def aparents(self) -> list[Parent]: ...  # noqa: D102
     def step(self, name: str, function: Callable[[], Any]) -> Any: ...  # noqa: D102

@@ -291,9 +291,9 @@ def _is_stored_failure(error: BaseException) -> bool:
     return isinstance(error, StepFailed)
 
 
-def has_stored_failure(error: BaseException) -> bool:
-    """Return whether *error*, one of its causes or a group member is a `StepFailed` or the timeout of a message."""
-    return any(map(_is_stored_failure, related_exceptions(error)))
+def has_stored_failure(error: BaseException, *, with_context: bool) -> bool:
+    """Return whether one of the `related_exceptions` of *error* is a `StepFailed` or the timeout of a message."""
+    return any(map(_is_stored_failure, related_exceptions(error, with_context=with_context)))
 
 
 def find_stored_failure(error: BaseException) -> BaseException | None:
@@ -345,8 +345,11 @@ def mark_misuse(error: E, *, repeats: bool = True) -> E:
     return error
 
 
-def related_exceptions(error: BaseException) -> Iterator[BaseException]:
-    """Yield *error*, its causes and the members of exception groups, recursively."""
+def related_exceptions(error: BaseException, *, with_context: bool = False) -> Iterator[BaseException]:
+    """Yield *error*, its causes and the members of exception groups, recursively.
+
+    *with_context* adds the exceptions that were being handled when one of these was raised without ``from``.
+    """
     seen: set[int] = set()
     queue: list[BaseException | None] = [error]
     for current in queue:
@@ -355,6 +358,8 @@ def related_exceptions(error: BaseException) -> Iterator[BaseException]:
             seen.add(id(current))
             members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
             queue.extend((*members, current.__cause__))
+            if with_context and not current.__suppress_context__:
+                queue.append(current.__context__)
 
 
 def _reduce(error: BaseException) -> tuple[Any, ...]:

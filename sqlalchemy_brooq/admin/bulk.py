@@ -25,7 +25,7 @@ from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.producer.replays import find_latest_copy, replay_many
+from sqlalchemy_brooq.producer.replays import ReplayMode, find_latest_copy, replay_many
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, JobState
 
 Action: TypeAlias = Literal["cancel", "replay", "retry"]
@@ -178,19 +178,19 @@ def replay_jobs(
     *,
     counts: BulkResult,
     replays: dict[UUID, Enqueued] | None = None,
-    restart: bool = False,
+    mode: ReplayMode = ReplayMode.DEFAULT,
     attribution: Attribution = ANONYMOUS,
     progress: Callable[[], object] = lambda: None,
 ) -> None:
     """Replay each of the given jobs that is finished and has no replay yet.
 
-    If given, *replays* receives the new or existing replay of each job, by the ID of the original. With *restart*,
-    the new jobs start over. The other arguments and the errors are those of `cancel_jobs`.
+    If given, *replays* receives the new or existing replay of each job, by the ID of the original. Except for *mode*,
+    the other arguments and the errors are those of `cancel_jobs`.
     """
 
     def write(connection: Connection, chunk: list[UUID], changes: JobChanges) -> Mapping[UUID, bool]:
         connection.execute(set_lock_timeout(), {"limit": LOCK_TIMEOUT})
-        copies = replay_many(connection, chunk, changes, attribution, restart=restart)
+        copies = replay_many(connection, chunk, changes, attribution, mode)
         if replays is not None:
             replays.update((job_id, Enqueued(copy_id, created=True)) for job_id, copy_id in copies.items())
         return dict.fromkeys(copies.keys() & chunk, False)

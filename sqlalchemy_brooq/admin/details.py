@@ -6,7 +6,6 @@ The dataclasses are also part of the JSON of ``brooq-worker show`` and of the HT
 from __future__ import annotations
 
 import math
-import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -27,10 +26,11 @@ from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import overrides as overrides_sql
 from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.db.sql import workers as workers_sql
-from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS, SLEEP_PATTERN
+from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, SHOWN_OPTIONS
 from sqlalchemy_brooq.db.sql.limits import fifo_head
 from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import JobNotFound
+from sqlalchemy_brooq.models import StepKind
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.models.overrides import apply_override
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, TERMINAL, JobState
@@ -120,8 +120,18 @@ class Step:
     @property
     def sleep(self) -> timedelta | None:
         """The duration of a sleep; ``None`` for another step, or if its result is not shown."""
-        match = re.match(SLEEP_PATTERN, self.result.text) if self.result else None
-        return timedelta(seconds=float(match[1])) if match else None
+        return None
+
+
+class _Sleep(Step):
+    __slots__ = ()
+
+    @property
+    def sleep(self) -> timedelta | None:
+        match self.result and from_json(self.result.text):
+            case {"sleep": float(seconds)}:
+                return timedelta(seconds=seconds)
+        return None
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,10 +297,11 @@ def get_details(
 
 def _to_step(row: Any, redactor: Redactor, *, with_result: bool) -> Step:
     path = "steps", *row.name.split(".")
-    if row.error is not None:
+    if row.kind == StepKind.FAILURE:
         is_masked = redactor.covers(["last_error"]) or redactor.covers([*path, "error"])
         return Step(row.name, row.created_at, None, HIDDEN if is_masked else from_json(row.error))
-    return Step(row.name, row.created_at, redactor.redact(RawJson(row.value), *path) if with_result else None)
+    cls = _Sleep if row.kind == StepKind.SLEEP else Step
+    return cls(row.name, row.created_at, redactor.redact(RawJson(row.value), *path) if with_result else None)
 
 
 def _to_message(row: Any, job: Any, redactor: Redactor, *, with_value: bool) -> Message:

@@ -399,6 +399,11 @@ def count_hooks(transactions: Transactions, ids: Collection[UUID], *, timeout: t
     return int(count)
 
 
+def has_failed_steps(transactions: Transactions, ids: Collection[UUID], *, timeout: timedelta) -> bool:
+    """Return whether one of the jobs *ids* is dead or canceled, has a failed step, and has no replay."""
+    return bool(fetch_rows(transactions, jobs_sql.first_with_failed_step(ids), timeout))
+
+
 def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, timeout: timedelta) -> list[UUID]:
     """Return the sorted IDs of up to *limit* + 1 matching jobs within `JobQuery.period`."""
     statement = jobs_sql.matching(query.conditions(bounded=True), limit + 1)

@@ -223,8 +223,6 @@ class FailureGroup:
     """The value of the filter that matches these jobs; ``None`` if errors are masked, and grouped by their type."""
     prefix: str | None
     """The words with which all the errors begin, unless they are masked."""
-    messages: int = field(default=1, kw_only=True)
-    """Always 1. In version 0.2, a group could have several messages."""
     sample: str
     """The first line of the latest error, preferably of a job that has not been replayed."""
     latest: datetime

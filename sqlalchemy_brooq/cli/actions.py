@@ -28,6 +28,7 @@ from sqlalchemy_brooq.errors import InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.producer.api import enqueue
+from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, JobState
 from sqlalchemy_brooq.util import pluralize, suggest
 
@@ -136,12 +137,16 @@ def cancel_command(
 @click.command("replay", short_help="Run finished jobs again.")
 @_bulk_options
 @click.option("--restart", is_flag=True, help="Start over, without the steps, messages and batches of the original.")
+@click.option(
+    "--retry-steps", is_flag=True, help="Keep the results, and repeat every failed step. Compensations are not undone."
+)
 @reason_option
 @database_options
 def replay_command(
     ids: tuple[UUID, ...],
     yes: bool,
     restart: bool,
+    retry_steps: bool,
     attribution: Attribution,
     url: str | None,
     schema: str | None,
@@ -157,11 +162,15 @@ def replay_command(
     Exits with code 1 if an ID was not found or its job could not be replayed.
     """
     query = _bulk_query(ids, filters)
+    if restart and retry_steps:
+        raise UsageError("--restart drops the results of steps and --retry-steps keeps them: pass only one of the two")
     # Require an explicit --state, because --ended-within alone would also select the jobs that succeeded.
     if not ids and not (filters["states"] and query.states <= TERMINAL):
         raise UsageError("only finished jobs can be replayed: pass --state dead, canceled or done")
     replays: dict[UUID, Enqueued] | None = {} if ids else None
     with connect(url, schema) as transactions:
+        if retry_steps and not (ids or yes):
+            click.echo("Every failed step runs again. Compensations are not undone.", err=True)
         selection = _select("replay", transactions, ids, query, yes)
         try:
             with _report("replay", selection, by_id=bool(ids)) as (result, progress):
@@ -170,7 +179,7 @@ def replay_command(
                     selection.ids,
                     counts=result,
                     replays=replays,
-                    restart=restart,
+                    mode=ReplayMode.from_flags(restart=restart, retry_steps=retry_steps),
                     attribution=attribution,
                     progress=progress,
                 )

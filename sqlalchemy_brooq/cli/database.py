@@ -89,7 +89,7 @@ def init_command(config: Path | None) -> None:
     metavar="REV",
     default="head",
     show_default=True,
-    help="Target revision: head, a name such as brooq0003, or base, which drops the table and all its jobs.",
+    help="Target revision: head, a name such as brooq0004, or base, which drops the table and all its jobs.",
 )
 @click.option("--sql", is_flag=True, help="Print the SQL instead of running it.")
 @click.option("--from", "since", metavar="REV", help="With --sql: the current revision, if the database has one.")

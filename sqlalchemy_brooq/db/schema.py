@@ -34,7 +34,7 @@ from sqlalchemy_brooq.db.sql.catalog import definitions, table_comments
 from sqlalchemy_brooq.errors import SchemaMismatch
 from sqlalchemy_brooq.models import JOB, REVISION, STORAGE_PARAMETERS, TABLE_COMMENT, VERSION_MARK, library_tables
 
-REVISIONS: Final = ("brooq0001", "brooq0002", "brooq0003")
+REVISIONS: Final = ("brooq0001", "brooq0002", "brooq0003", "brooq0004")
 """All known revisions, oldest first."""
 VERSIONS: Final = "sqlalchemy_brooq:migrations/versions"
 """The alembic version location of the revisions of version 0.1.0."""

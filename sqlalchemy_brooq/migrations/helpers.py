@@ -13,6 +13,7 @@ from sqlalchemy import Connection, Executable, inspect
 
 from sqlalchemy_brooq.db.schema import (
     FOREIGN_TABLE_ADVICE,
+    REVISIONS,
     SchemaState,
     SchemaStatus,
     creation_schema,
@@ -56,8 +57,8 @@ def is_skipped(context: MigrationContext) -> bool:
 
 
 def is_applied(op: Op, revision: str) -> bool:
-    """Return whether the job table already has *revision*, as after a crash before alembic recorded the upgrade."""
-    return not op.get_context().as_sql and read_state(op).revision == revision
+    """Return whether the job table has *revision* or a later one, as after a crash before alembic recorded it."""
+    return not op.get_context().as_sql and read_state(op).revision in REVISIONS[REVISIONS.index(revision) :]
 
 
 def begin(op: Op, since: str | None) -> str | None:

@@ -83,11 +83,19 @@ class DropInvalidIndex(ExecutableDDLElement):
         self.index = index
 
 
+class TableStatement(ExecutableDDLElement):
+    """Runs *sql*, in which ``{table}`` stands for *table*. Unlike ``DDL``, it allows a percent sign in the schema."""
+
+    def __init__(self, table: Table, sql: str) -> None:
+        self.table = table
+        self.sql = sql
+
+
 class OnlineDDL(ExecutableDDLElement):
-    """Runs all of *statements* or none, without blocking other queries for long. None of them may read a large table.
+    """Runs all of *statements* or none, and lets other queries through while it waits for its locks.
 
     It keeps trying for the session's ``lock_timeout``, or for a minute if there is none, and then fails as a lock
-    timeout does. The locks are held until the transaction ends.
+    timeout does. The locks are held until the transaction ends, so a slow statement must not follow a lock on ``job``.
     """
 
     def __init__(self, *statements: ExecutableDDLElement) -> None:
@@ -155,6 +163,11 @@ def _compile_drop_invalid_index(drop: DropInvalidIndex, compiler: DDLCompiler, *
     Table(table.name, MetaData(table.schema), index)
     statement = compiler.process(DropIndex(index)).strip()
     return _IF_INVALID.format(index=index.name, table=compiler.preparer.format_table(table), statement=statement)
+
+
+@compiles(TableStatement)
+def _compile_table_statement(statement: TableStatement, compiler: DDLCompiler, **_: Any) -> str:
+    return statement.sql.replace("{table}", compiler.preparer.format_table(statement.table))
 
 
 @compiles(OnlineDDL)

@@ -46,7 +46,19 @@ from sqlalchemy_brooq.models.job import (
     validate_keys,
     without_enqueue_hooks,
 )
-from sqlalchemy_brooq.models.tables import DEPENDENCY, HOLD, KEY, LIMIT, MESSAGE, OVERRIDE, PAUSE, STEP, WAIT, WORKERS
+from sqlalchemy_brooq.models.tables import (
+    DEPENDENCY,
+    HOLD,
+    KEY,
+    LIMIT,
+    MESSAGE,
+    OVERRIDE,
+    PAUSE,
+    STEP,
+    WAIT,
+    WORKERS,
+    StepKind,
+)
 from sqlalchemy_brooq.models.validation import (
     UNSTORABLE_CHARACTER,
     parse_job_id,
@@ -91,6 +103,7 @@ __all__ = [
     "Job",
     "MergedIfChanged",
     "NowPlus",
+    "StepKind",
     "TableDDL",
     "conflict_key",
     "is_plain",

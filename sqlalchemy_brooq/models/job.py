@@ -39,12 +39,12 @@ from sqlalchemy_brooq.states import CLAIMABLE, PREDECESSORS, PRIORITIES, TERMINA
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.uuid7 import new_id
 
-REVISION: Final = "brooq0003"
+REVISION: Final = "brooq0004"
 """The migration that creates the tables as the models describe them."""
 VERSION_MARK: Final = "sqlalchemy-brooq: "
 """The prefix of the table comment; the revision follows."""
-TABLE_COMMENT: Final = f"{VERSION_MARK}{REVISION} (compatible with brooq0002)"
-"""The comment of ``job``. It also names the oldest revision whose code can use the tables."""
+TABLE_COMMENT: Final = f"{VERSION_MARK}{REVISION}"
+"""The comment of ``job``."""
 LAST_TOPIC: Final = "_last_topic"
 """The attribute that keeps the topic of an enqueued job for its ``repr``, since a commit expires the columns."""
 

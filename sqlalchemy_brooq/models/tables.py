@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Final
 
 import sqlalchemy as sa
@@ -70,18 +71,37 @@ DEPENDENCY: Final = MovableTable(
 )
 """The parents of each job. ``required`` is true for ``depends_on`` and false for ``after``.
 
-``position`` is the order in which they were listed. It is NULL in rows that version 0.1.0 wrote.
+``position`` is the order in which they were listed.
 """
+
+
+class StepKind(StrEnum):
+    """What a row of ``brooq_step`` records, and so what its ``data`` is."""
+
+    RESULT = "result"
+    """The return value of a step."""
+    FAILURE = "failure"
+    """The final failure of a step: an object with the ``error``, and whether the task has ``handled`` it."""
+    RETRIED = "retried"
+    """A handled failure whose step ``retry_steps`` repeats. If the step fails again, that failure is handled too."""
+    SLEEP = "sleep"
+    """A sleep that began at ``created_at``: an object with the seconds in ``sleep``."""
+    MESSAGE = "message"
+    """The value of a message that the task has received."""
+    CURSOR = "cursor"
+    """The `BatchCursor` of a job that works in batches."""
+
 
 STEP: Final = MovableTable(
     "brooq_step",
     metadata,
     sa.Column("job_id", sa.Uuid, primary_key=True),
     sa.Column("name", sa.Text, primary_key=True),
-    sa.Column("value", JSONB, nullable=False),
+    sa.Column("data", JSONB, nullable=False),
     sa.Column("created_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
+    sa.Column("kind", sa.Text, primary_key=True, server_default=text("'result'::text")),
 )
-"""The results of steps, and the other records of what a job has done; see `db.sql.steps`."""
+"""The results of steps, and the other records of what a job has done; see `StepKind`."""
 
 MESSAGE: Final = MovableTable(
     "brooq_message",
@@ -118,5 +138,6 @@ WORKERS: Final = MovableTable(
     sa.Column("started_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
     sa.Column("seen_at", sa.DateTime(timezone=True), nullable=False, server_default=func.now()),
     sa.Column("expires_at", sa.DateTime(timezone=True), nullable=False),
+    sa.Column("hung", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
 )
-"""The live workers, for display only."""
+"""The live workers, for display only. ``hung`` lists the worker's hung attempts by topic."""

@@ -6,14 +6,15 @@ import contextlib
 from collections.abc import Callable
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args, get_origin, get_type_hints
 
 from sqlalchemy_brooq.errors import PayloadError, PayloadMismatch
 from sqlalchemy_brooq.payload.adapters import ANNOTATION_CONFIG, Loader, PydanticAdapter, make_adapter
 from sqlalchemy_brooq.payload.codec import Codec
-from sqlalchemy_brooq.payload.compare import find_change, is_equal
+from sqlalchemy_brooq.payload.compare import find_change, get_members, is_equal, is_model, walk
 from sqlalchemy_brooq.payload.forms import check_lossless, convert_and_encode, dump_json_form
 from sqlalchemy_brooq.payload.jsonb import Serializer, check_keys, to_jsonb
+from sqlalchemy_brooq.util.signatures import is_subclass, union_members
 
 
 class ReturnType:
@@ -72,25 +73,38 @@ class StepCodec:
             return self._encode(value)
         with contextlib.suppress(Exception):  # a custom serializer may raise anything
             text = self._encode(value)
-            if not _has_changed(value, self.load(text)[0]):
+            if not _has_changed(value, self._try_load(text)[0]):
                 return text
         with contextlib.suppress(Exception):  # and so may a validator
             text = self._encode(self._codec.convert(value)[0])
-            if not _has_changed(value, self.load(text)[0]):
+            if not _has_changed(value, self._try_load(text)[0]):
                 return text
         return self._encode(value)
 
-    def load(self, text: str) -> tuple[Any, str | None]:
-        """Return the step's result for the stored JSON *text*, and ``None``.
+    def load(self, text: str, name: str) -> tuple[Any, str | None]:
+        """Return the result of the step *name* for the stored JSON *text*, and ``None``.
 
         If the JSON does not fit the return annotation, return the decoded JSON and the text of a warning instead.
+
+        Raises:
+            PayloadError: The task would get a ``dict`` in place of a dataclass or a model.
         """
+        value, mismatch = self._try_load(text)
+        if mismatch is None:
+            return value, None
+        problem = f"does not fit the return annotation of its function ({mismatch})"
+        if self._codec and _has_dict_for_model(value, self._codec.annotation):
+            fix = "make the annotation accept it, for example with a default for a new field, and replay the job"
+            raise PayloadError(f"the stored result of step {name!r} {problem}; {fix}")
+        return value, f"returns its JSON form, which {problem}; correct the annotation or the value"
+
+    def _try_load(self, text: str) -> tuple[Any, str | None]:
+        """Return the converted value and ``None``, or else the decoded JSON and why it does not fit the annotation."""
         try:
             return (self._codec.load(self._decode(text)) if self._codec else self._decode(text)), None
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             reason = str(error) if isinstance(error, PayloadMismatch) else type(error).__name__  # no values
-            problem = f"returns its JSON form, which does not fit the return annotation of its function ({reason})"
-            return self._decode(text), f"{problem}; correct the annotation or the value"
+            return self._decode(text), reason
 
     def describe_change(self, value: Any, loaded: Any) -> str | None:
         """Return the text of a warning if storing has changed a step's result, and otherwise ``None``.
@@ -114,6 +128,23 @@ def _find_step_codec(annotation: Any) -> Codec | None:
         return Codec("result", annotation)
     except TypeError:
         return None
+
+
+def _has_dict_for_model(value: Any, annotation: Any) -> bool:
+    """Return whether the JSON *value* has a ``dict`` where *annotation* has a model, as in a ``list[Receipt]``."""
+    for option in union_members(annotation):
+        cls = get_origin(option) or option
+        if is_model(cls) and not is_subclass(cls, dict):  # a TypedDict is meant to be a dict
+            if any(isinstance(part, dict) for part in walk(value)):
+                return True
+            continue
+        member_types = list(get_args(option))
+        if is_subclass(cls, dict, tuple):
+            with contextlib.suppress(NameError):
+                member_types += get_type_hints(cls).values()  # the fields of a TypedDict or a NamedTuple
+        if any(_has_dict_for_model(member, each) for _, member in get_members(value) for each in member_types):
+            return True
+    return False
 
 
 def _has_changed(value: Any, copy: Any) -> bool:

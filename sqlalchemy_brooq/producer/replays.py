@@ -6,6 +6,7 @@ import json
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import asdict
+from enum import Enum, auto
 from typing import Final, NamedTuple
 from uuid import UUID
 
@@ -28,6 +29,25 @@ from sqlalchemy_brooq.util.uuid7 import new_id
 _MAX_STATEMENT_JOBS: Final = 500
 
 
+class ReplayMode(Enum):
+    """What a replay does with the steps of the jobs that were asked for. Descendants always get the default."""
+
+    DEFAULT = auto()
+    """The copy of a dead or canceled job continues it, and the copy of a done job starts over."""
+    RESTART = auto()
+    RETRY_STEPS = auto()
+    """The copy continues its original, and repeats every failed step."""
+
+    @classmethod
+    def from_flags(cls, *, restart: bool, retry_steps: bool) -> ReplayMode:
+        """Return the mode for the options of a replay, or raise `InvalidJob` if both are set."""
+        if restart and retry_steps:
+            raise InvalidJob("restart drops the results of steps and retry_steps keeps them: pass only one of the two")
+        if restart:
+            return cls.RESTART
+        return cls.RETRY_STEPS if retry_steps else cls.DEFAULT
+
+
 class LatestCopy(NamedTuple):
     """The newest replay of a job: if A was replayed as B, and B as C, this is C."""
 
@@ -38,7 +58,7 @@ class LatestCopy(NamedTuple):
 
 
 def replay_one(
-    connection: Connection, job_id: UUID, changes: JobChanges, attribution: Attribution, *, restart: bool
+    connection: Connection, job_id: UUID, changes: JobChanges, attribution: Attribution, mode: ReplayMode
 ) -> Enqueued:
     """Replay a job, and return its copy.
 
@@ -51,7 +71,7 @@ def replay_one(
     require_postgresql(connection.dialect)
     for _ in range(MAX_TRIES):
         try:
-            copies = replay_many(connection, [job_id], changes, attribution, restart=restart)
+            copies = replay_many(connection, [job_id], changes, attribution, mode)
         except DBAPIError as error:
             raise_if_outdated(connection, error)
             raise
@@ -79,12 +99,11 @@ def replay_one(
 
 
 def replay_many(
-    connection: Connection, ids: Sequence[UUID], changes: JobChanges, attribution: Attribution, *, restart: bool
+    connection: Connection, ids: Sequence[UUID], changes: JobChanges, attribution: Attribution, mode: ReplayMode
 ) -> dict[UUID, UUID]:
     """Replay the jobs *ids*, and the descendants that were canceled because these jobs failed.
 
-    Jobs that cannot be replayed are skipped. The copy of a dead or canceled job continues with the steps and messages
-    of its original. With *restart*, the copies of *ids* start over instead, but the copies of descendants do not.
+    Jobs that cannot be replayed are skipped.
 
     Returns:
         The ID of each new job, by the ID of its original.
@@ -97,8 +116,13 @@ def replay_many(
         del remaining[:_MAX_STATEMENT_JOBS]
         locked = connection.execute(dependencies_sql.lock_originals(), {"job_id": list(originals.values())})
         follow_replays(connection, [job.id for job in locked if job.waits_for])  # the originals that never ran
-        restarted = requested.intersection(originals.values()) if restart else ()
-        parameters = {**_parameters(originals), **asdict(attribution), "restart_id": restarted}
+        chosen = requested.intersection(originals.values())
+        parameters = {
+            **_parameters(originals),
+            **asdict(attribution),
+            "restart_id": chosen if mode is ReplayMode.RESTART else (),
+            "retry_steps_id": chosen if mode is ReplayMode.RETRY_STEPS else (),
+        }
         rows = connection.execute(replays_sql.replay_chunk(), parameters).all()
         if not rows:
             continue

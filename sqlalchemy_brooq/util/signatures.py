@@ -85,16 +85,21 @@ def result_annotation(function: Callable[..., Any]) -> Any:
 
 def union_classes(annotation: Any) -> list[Any]:
     """Return the classes other than ``None`` that *annotation* allows, looking through ``Annotated`` and aliases."""
+    return [get_origin(member) or member for member in union_members(annotation)]
+
+
+def union_members(annotation: Any) -> list[Any]:
+    """Like `union_classes`, but a generic type keeps its arguments, as in ``list[int]``."""
     origin = get_origin(annotation) or annotation
     if origin in (Union, UnionType):
-        return [cls for member in get_args(annotation) for cls in union_classes(member)]
+        return [each for member in get_args(annotation) for each in union_members(member)]
     if origin is Annotated:
-        return union_classes(annotation.__origin__)
+        return union_members(annotation.__origin__)
     if isinstance(origin, NewType):
-        return union_classes(origin.__supertype__)
+        return union_members(origin.__supertype__)
     if type(origin).__name__ == "TypeAliasType":  # from typing or typing_extensions
-        return union_classes(origin.__value__)
-    return [] if origin is NoneType else [origin]
+        return union_members(origin.__value__)
+    return [] if origin is NoneType else [annotation]
 
 
 def is_subclass(hint: Any, *classes: type) -> bool:

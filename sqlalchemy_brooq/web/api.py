@@ -17,6 +17,7 @@ from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage
 from sqlalchemy_brooq.models import validate_topic
+from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.web import schemas
 from sqlalchemy_brooq.web.auth import current_attribution, current_user
@@ -165,7 +166,7 @@ def cancel_jobs(body: schemas.CancelRequest) -> schemas.Changes | schemas.DryRun
 @api.operation("POST", "/jobs/replay")
 def replay_jobs(body: schemas.ReplayRequest) -> schemas.Changes | schemas.DryRun:
     """Replay finished jobs."""
-    return _apply_to_many("replay", body, body.reason, restart=body.restart)
+    return _apply_to_many("replay", body, body.reason, mode=body.mode)
 
 
 @api.operation("POST", "/jobs/retry")
@@ -183,7 +184,7 @@ def cancel_job(job_id: UUID, body: schemas.ReasonRequest = _NO_REASON) -> schema
 @api.operation("POST", "/jobs/{id}/replay")
 def replay_job(job_id: UUID, body: schemas.ReplayJobRequest = _DEFAULT_REPLAY) -> schemas.Changes:
     """Replay one finished job."""
-    return _apply_to_one("replay", job_id, body.reason, restart=body.restart)
+    return _apply_to_one("replay", job_id, body.reason, mode=body.mode)
 
 
 @api.operation("POST", "/jobs/{id}/run")
@@ -194,14 +195,14 @@ def run_job(job_id: UUID) -> JobDetails:
 
 
 def _apply_to_many(
-    action: Action, body: schemas.BulkRequest, reason: str = "", *, restart: bool = False
+    action: Action, body: schemas.BulkRequest, reason: str = "", *, mode: ReplayMode = ReplayMode.DEFAULT
 ) -> schemas.Changes | schemas.DryRun:
     backend, attribution = current_backend(), current_attribution(reason)
     if body.filter is None:
-        return backend.apply(action, body.ids, current_user(), attribution=attribution, restart=restart)
+        return backend.apply(action, body.ids, current_user(), attribution=attribution, mode=mode)
     query = body.filter.to_query()
     if not body.dry_run:
-        return backend.apply(action, query, current_user(), body.expected, attribution, restart=restart)
+        return backend.apply(action, query, current_user(), body.expected, attribution, mode=mode)
     matches = backend.count_jobs(query)
     return schemas.DryRun(
         expected=min(matches.total, MAX_BULK_JOBS),
@@ -213,10 +214,10 @@ def _apply_to_many(
     )
 
 
-def _apply_to_one(action: Action, job_id: UUID, reason: str = "", *, restart: bool = False) -> schemas.Changes:
-    changes = current_backend().apply_to_job(
-        action, job_id, current_user(), current_attribution(reason), restart=restart
-    )
+def _apply_to_one(
+    action: Action, job_id: UUID, reason: str = "", *, mode: ReplayMode = ReplayMode.DEFAULT
+) -> schemas.Changes:
+    changes = current_backend().apply_to_job(action, job_id, current_user(), current_attribution(reason), mode=mode)
     if skipped := skip_reason(action, changes):
         raise Conflict(SKIP_MESSAGES[skipped])
     return changes

@@ -31,6 +31,7 @@ from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.models.overrides import describe_limits, split_override
+from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, Enqueued, JobState
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.cache import CACHE_TTL, Cache
@@ -212,6 +213,12 @@ class Backend:
         """Count the ``on_failure`` jobs that canceling these jobs would enqueue."""
         return self._query(jobs.count_hooks, ids)
 
+    def has_failed_steps(self, selection: _Selection) -> bool:
+        """Return whether one of the selected jobs is dead or canceled, has a failed step, and has no replay."""
+        if isinstance(selection, JobQuery):
+            selection = self._search(jobs.find_ids, selection, limit=MAX_BULK_JOBS)
+        return self._query(jobs.has_failed_steps, selection)
+
     def apply(
         self,
         action: Action,
@@ -220,7 +227,7 @@ class Backend:
         expected: int | None = None,
         attribution: Attribution = ANONYMOUS,
         *,
-        restart: bool = False,
+        mode: ReplayMode = ReplayMode.DEFAULT,
     ) -> Changes:
         """Cancel, replay or retry jobs, and record it in the audit log.
 
@@ -230,7 +237,7 @@ class Backend:
             user: The name for the audit log.
             expected: The number of matches that the user confirmed.
             attribution: Stored by a cancel or a replay.
-            restart: Whether a replay starts over.
+            mode: What a replay does with the steps.
 
         Raises:
             TooManyJobsError: The query matches too many jobs. Nothing was changed.
@@ -253,17 +260,23 @@ class Backend:
                     ids,
                     counts=counts,
                     replays=replays,
-                    restart=restart,
+                    mode=mode,
                     attribution=attribution,
                     progress=log_progress,
                 )
         return Changes(**asdict(counts), replays={str(job_id): Replay(*new) for job_id, new in replays.items()})
 
     def apply_to_job(
-        self, action: Action, job_id: UUID, user: str, attribution: Attribution = ANONYMOUS, *, restart: bool = False
+        self,
+        action: Action,
+        job_id: UUID,
+        user: str,
+        attribution: Attribution = ANONYMOUS,
+        *,
+        mode: ReplayMode = ReplayMode.DEFAULT,
     ) -> Changes:
         """Cancel, replay or retry one job, or raise `JobNotFound`."""
-        changes = self.apply(action, [job_id], user, attribution=attribution, restart=restart)
+        changes = self.apply(action, [job_id], user, attribution=attribution, mode=mode)
         if changes.missing:
             raise JobNotFound(job_id)
         return changes

@@ -172,6 +172,7 @@ class BulkForm(SearchForm):
     everything: bool = False
     expected: NonNegativeInt | None = None
     restart: bool = False
+    retry_steps: bool = False
     reason: str = ""
 
     def to_query(self) -> JobQuery:

@@ -21,6 +21,7 @@ from sqlalchemy_brooq.config.fields import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Order, Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH
+from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
 
@@ -267,6 +268,21 @@ class ReplayJobRequest(ReasonRequest):
     restart: bool = Field(
         default=False, strict=True, description="Start over instead of continuing after the last step."
     )
+    retry_steps: bool = Field(
+        default=False,
+        strict=True,
+        description="Keep the results, and repeat every failed step. Compensations are not undone.",
+    )
+
+    @property
+    def mode(self) -> ReplayMode:
+        """What the replay does with the steps."""
+        return ReplayMode.from_flags(restart=self.restart, retry_steps=self.retry_steps)
+
+    @pydantic.model_validator(mode="after")
+    def _check_mode(self) -> Self:
+        _ = self.mode  # raises if the options contradict each other
+        return self
 
 
 class ReplayRequest(BulkRequest, ReplayJobRequest):

@@ -30,13 +30,14 @@ from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH, Attribution
-from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
+from sqlalchemy_brooq.producer.replays import ReplayMode
+from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, UNSUCCESSFUL, JobState
 from sqlalchemy_brooq.web import charts, formatting, graph, steps, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import DAY_BUCKETS, MAX_BULK_JOBS, current_backend
 from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, TooManyJobsError, skip_reason
 from sqlalchemy_brooq.web.forms import WAITING_LABELS, BulkForm, LimitsForm, Pagination, SearchForm
-from sqlalchemy_brooq.web.schemas import ScheduleForm, ScheduleSearch, TopicParams, validate
+from sqlalchemy_brooq.web.schemas import ReplayJobRequest, ScheduleForm, ScheduleSearch, TopicParams, validate
 from sqlalchemy_brooq.web.topics import TopicOrder, TopicRow, counted_jobs_url
 
 PAGE_SIZE: Final = 50
@@ -184,9 +185,10 @@ def bulk_apply() -> ResponseReturnValue:
     if form.everything and form.expected is None:
         raise InvalidQuery("expected: Field required")
     selection = form.to_query() if form.everything else form.ids
+    mode = _to_replay_mode(restart=form.restart, retry_steps=form.retry_steps)
     try:
         counts = current_backend().apply(
-            form.action, selection, current_user(), form.expected, _read_attribution(), restart=form.restart
+            form.action, selection, current_user(), form.expected, _read_attribution(), mode=mode
         )
     except TooManyJobsError as error:
         return _render_confirmation(form, str(error)), HTTPStatus.CONFLICT
@@ -225,13 +227,14 @@ def run_now(job_id: UUID) -> ResponseReturnValue:
 
 @views.post("/jobs/<uuid:job_id>/replay")
 def replay(job_id: UUID) -> ResponseReturnValue:
-    """Replay a job and redirect to the new one. If the job has succeeded, ask first."""
+    """Replay a job and redirect to the new one. Ask first if it has succeeded, or to retry its failed steps."""
+    retry_steps = bool(request.form.get("retry_steps"))
+    mode = _to_replay_mode(restart=bool(request.form.get("restart")), retry_steps=retry_steps)
     if not request.form.get("confirmed"):
         details = current_backend().get_job(job_id, for_page=True)
-        if details.state is JobState.DONE and not details.replayed_by:
-            return render_template("job_confirm.html", action="replay", job=details)
-    restart = bool(request.form.get("restart"))
-    changes = current_backend().apply_to_job("replay", job_id, current_user(), _read_attribution(), restart=restart)
+        if (retry_steps or details.state is JobState.DONE) and not details.replayed_by:
+            return render_template("job_confirm.html", action="replay", job=details, retry_steps=retry_steps)
+    changes = current_backend().apply_to_job("replay", job_id, current_user(), _read_attribution(), mode=mode)
     if new_job := changes.replays.get(str(job_id)):
         return _redirect_to_job(new_job.id, "replayed" if new_job.created else "already-replayed")
     return _redirect_to_job(job_id, skip_reason("replay", changes))
@@ -416,6 +419,7 @@ def _job_context(job_id: UUID) -> dict[str, Any]:
         "attempts": timeline.describe_attempts(details, max_attempts),
         "events": timeline.iter_events(details, max_attempts),
         "segments": timeline.build_segments(details),
+        "can_retry_steps": details.state in UNSUCCESSFUL and bool(details.steps) and _can_retry_steps([job_id]),
         "step_entries": steps.build_entries(details),
         **_workflow_context(details),
     }
@@ -539,7 +543,16 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
         hooks = _catch_timeout(current_backend().count_hooks, form.ids)
     page = _catch_timeout(current_backend().list_jobs, query, None, 1) if query and form.error_group else None
     context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _sample_error(page)}
+    context["can_retry_steps"] = form.action == "replay" and _can_retry_steps(query or form.ids)
     return render_template("bulk_confirm.html", form=form, error=error, **context)
+
+
+def _can_retry_steps(selection: JobQuery | list[UUID]) -> bool:
+    return _catch_timeout(current_backend().has_failed_steps, selection) is True
+
+
+def _to_replay_mode(**flags: bool) -> ReplayMode:
+    return validate(ReplayJobRequest, flags).mode
 
 
 def _read_attribution() -> Attribution:

@@ -82,8 +82,9 @@ def test_retry_ends_no_sleep_or_wait(
     sleeping, receiving, snoozed = add_jobs(engine, *(brooq.Job("t", name) for name in ("sleep", "receive", "snooze")))
     drain(session, queue)
     session.commit()
-    insert_steps(engine, snoozed, {"over": {"sleep": 0.0}, "text": {"sleep": "long"}, "flag": {"sleep": True}, "n": 1})
-    insert_steps(engine, snoozed, {"int": {"sleep": 28800}, "more": {"sleep": 7.5, "a": 1}, "later": {"sleep": 1e6}})
+    insert_steps(engine, snoozed, {"over": {"sleep": 0.0}, "later": {"sleep": 1e6}}, "sleep")
+    insert_steps(engine, snoozed, {"text": {"sleep": "long"}, "flag": {"sleep": True}, "n": 1})
+    insert_steps(engine, snoozed, {"int": {"sleep": 28800}, "more": {"sleep": 7.5, "a": 1}, "alike": {"sleep": 60.0}})
     suspended = sleeping, receiving, insert_child(engine, snoozed)
     before = [job_row(engine, job_id) for job_id in suspended]
 

@@ -57,7 +57,7 @@ REPLAY_VIOLATIONS: Final = {
     "calls of a step whose result or failure was recorded": f"""{_CALLS} WHERE EXISTS (
         SELECT FROM brooq_step AS recorded JOIN order_job AS owner ON owner.id = recorded.job_id
         WHERE owner.line = caller.line AND recorded.name ~ '^[0-9]$' AND recorded.name >= step::text
-        AND recorded.created_at < step_call.claimed_at
+        AND recorded.kind = 'result' AND recorded.created_at < step_call.claimed_at
     )""",
     "steps that a finished line has never called": (
         f"order_job, generate_series(0, {LAST_STEP}) AS step"

@@ -84,7 +84,7 @@ VIOLATIONS: Final = {
     "steps whose recorded result did not reach the total exactly once": (
         "enqueued CROSS JOIN unnest(ARRAY['first', 'second']) AS step WHERE topic = 'part' AND 1 <> ("
         " SELECT count(*) FROM collected JOIN step_log USING (job_id, name)"
-        " WHERE job_id = id AND name = step AND value = to_jsonb(call))"
+        " WHERE job_id = id AND name = step AND data = to_jsonb(call))"
     ),
     "claims during a pause": "claimed JOIN pause_log USING (topic) WHERE began > since AND at < until",
     "orphaned steps": "brooq_step",

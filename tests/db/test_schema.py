@@ -83,7 +83,7 @@ def test_schema_check_knows_all_revisions() -> None:
 
     assert tuple(reversed(shipped)) == REVISIONS
     assert REVISIONS[-1] == REVISION
-    assert metadata.tables["job"].comment == f"{VERSION_MARK}{REVISION} (compatible with brooq0002)"
+    assert metadata.tables["job"].comment == f"{VERSION_MARK}{REVISION}"
 
 
 def test_revisions_are_in_their_version_locations() -> None:

@@ -120,11 +120,11 @@ def test_unexpected_object_is_reported_in_one_line(engine: Engine, change: str, 
 
 
 def test_supporting_tables_are_compared(engine: Engine) -> None:
-    run_sql(engine, "DROP INDEX brooq_dependency_parent; ALTER TABLE brooq_step DROP COLUMN value")
+    run_sql(engine, "DROP INDEX brooq_dependency_parent; ALTER TABLE brooq_step DROP COLUMN data")
 
     assert [line.split(" is missing")[0] for line in get_drift(engine)] == [
         "the index brooq_dependency_parent of brooq_dependency",
-        "the column value of brooq_step",
+        "the column data of brooq_step",
     ]
 
 

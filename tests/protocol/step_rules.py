@@ -17,7 +17,6 @@ from hypothesis.stateful import initialize, invariant, rule
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, RECEIVED_PREFIX
 from sqlalchemy_brooq.models.outcomes import JOB_EXPIRED
 from sqlalchemy_brooq.states import TERMINAL, Event, JobState
 from sqlalchemy_brooq.worker.execution.attempt import Attempt
@@ -60,11 +59,11 @@ class Line:
     """What a job shares with the replays that continue it."""
 
     jobs: list[UUID]
-    stored: dict[str, int | None] = field(default_factory=dict)
-    """The values that ``brooq_step`` must have for the last job, by name; ``None`` for an error."""
+    stored: dict[tuple[str, str], int | None] = field(default_factory=dict)
+    """The values that ``brooq_step`` must have for the last job, by kind and name; ``None`` for an error."""
     message: int | None = None
     has_timed_out: bool = False
-    unhandled: set[str] = field(default_factory=set)
+    unhandled: set[tuple[str, str]] = field(default_factory=set)
     """The failures in `stored` that no step has followed."""
     sender: OpenTransaction | None = None
     has_run: bool = False
@@ -132,10 +131,10 @@ class StepsModel(TaskRules):
     @invariant()
     def check_stored_steps(self) -> None:
         """A job has the results and failures of its line, and nothing from an attempt that had lost it."""
-        rows = self.harness.query("SELECT job_id, name, value FROM brooq_step")
+        rows = self.harness.query("SELECT job_id, kind, name, data FROM brooq_step")
         for line in set(self.lines.values()):
-            found = {name: value for job_id, name, value in rows if job_id == line.jobs[-1]}
-            values = {name: None if name.startswith(ERROR_PREFIX) else value for name, value in found.items()}
+            found = {(kind, name): value for job_id, kind, name, value in rows if job_id == line.jobs[-1]}
+            values = {key: None if key[0] == "failure" else value for key, value in found.items()}
             assert values == line.stored or line.jobs[-1] in self.deleted
 
     # Replays
@@ -273,7 +272,7 @@ class Run:
     def step(self, name: str) -> None:
         """The function is called unless the step has a stored outcome, and only the job's holder stores a result."""
         claim, stored, value = self.attempt.claim, self.line.stored, next(_numbers)
-        is_new = name not in stored and ERROR_PREFIX + name not in stored
+        is_new = ("result", name) not in stored and ("failure", name) not in stored
         attempts = 1 if self.has_progressed else claim.attempt - claim.requeues
         assert claim.is_last_attempt == (attempts >= MAX_ATTEMPTS)
         if is_new and name in self.plan.failing:
@@ -282,12 +281,12 @@ class Run:
             with self.faults:
                 result = claim.step(name, self.call, name, value, is_new=is_new)
         except brooq.StepFailed:
-            assert (name in self.plan.failing and attempts >= MAX_ATTEMPTS) if is_new else ERROR_PREFIX + name in stored
+            assert (name in self.plan.failing and attempts >= MAX_ATTEMPTS) if is_new else ("failure", name) in stored
             self.expected = Event.DEAD
-            self.check_result(ERROR_PREFIX + name, None, None)
+            self.check_result("failure", name, None, None)
             raise
         assert self.model.holds(self.attempt)
-        self.check_result(name, result, value)
+        self.check_result("result", name, result, value)
 
     def call(self, name: str, value: int, *, is_new: bool) -> int:
         assert is_new
@@ -300,13 +299,13 @@ class Run:
             self.faults.enter_context(self.worker.shared_connection.inject(trouble))
         return value
 
-    def check_result(self, name: str, result: int | None, new_value: int | None) -> None:
+    def check_result(self, kind: str, name: str, result: int | None, new_value: int | None) -> None:
         """A stored value never changes. A new one is progress, which renews the attempts."""
-        row, is_new = self.model.snapshot.rows[self.job_id], name not in self.line.stored
-        assert result == self.line.stored.setdefault(name, new_value)
+        row, is_new = self.model.snapshot.rows[self.job_id], (kind, name) not in self.line.stored
+        assert result == self.line.stored.setdefault((kind, name), new_value)
         self.has_progressed |= is_new
-        if is_new and not name.startswith(RECEIVED_PREFIX):
-            self.line.unhandled = {name} if name.startswith(ERROR_PREFIX) else set()
+        if is_new and kind != "message":
+            self.line.unhandled = {(kind, name)} if kind == "failure" else set()
         self.model.expect(progress=[row.id] if is_new and (row.attempts, row.requeues) != (1, 0) else [])
 
     def receive(self) -> None:
@@ -319,4 +318,4 @@ class Run:
             self.expected = Event.DEAD if line.has_timed_out else Event.REQUEUED
         result = self.attempt.claim.receive(MESSAGE, timeout="0s" if times_out else "1h")
         assert line.message is not None
-        self.check_result(RECEIVED_PREFIX + MESSAGE, result, line.message)
+        self.check_result("message", MESSAGE, result, line.message)

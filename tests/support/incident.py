@@ -36,10 +36,10 @@ def update_job(engine: Engine, job_id: UUID, **columns: Any) -> None:
         connection.execute(update(JOB).where(JOB.c.id == job_id).values(updated_at=JOB.c.updated_at, **columns))
 
 
-def insert_steps(engine: Engine, job_id: UUID, steps: dict[str, Any]) -> None:
+def insert_steps(engine: Engine, job_id: UUID, steps: dict[str, Any], kind: str = "result") -> None:
     start = datetime.now(UTC) - timedelta(seconds=len(steps))
     rows = [
-        {"job_id": job_id, "name": name, "value": value, "created_at": start + timedelta(seconds=n)}
+        {"job_id": job_id, "name": name, "kind": kind, "data": value, "created_at": start + timedelta(seconds=n)}
         for n, (name, value) in enumerate(steps.items())
     ]
     with engine.begin() as connection:
@@ -50,7 +50,8 @@ def insert_child(engine: Engine, waits_for: UUID, others: Iterable[UUID] = (), *
     """Insert a job that is blocked by *waits_for*, and also depends on *others*."""
     (job_id,) = insert_jobs(engine, "pending", waits_for=f"'{waits_for}'", available_at="'9999-01-01Z'", **columns)
     with engine.begin() as connection:
-        connection.execute(insert(DEPENDENCY), [{"job_id": job_id, "parent_id": id_} for id_ in (waits_for, *others)])
+        edges = [{"job_id": job_id, "parent_id": id_, "position": n} for n, id_ in enumerate((waits_for, *others))]
+        connection.execute(insert(DEPENDENCY), edges)
     return job_id
 
 

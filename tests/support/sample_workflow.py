@@ -10,7 +10,6 @@ from uuid import UUID
 from sqlalchemy import Engine, insert
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX
 from sqlalchemy_brooq.models import DEPENDENCY, STEP
 from sqlalchemy_brooq.models.tables import WAIT
 from tests.support.incident import insert_child, update_job
@@ -22,7 +21,7 @@ BACKFILL_JOB_ID: Final = UUID("0197a5a0-0000-7000-8000-0000bacf111e")
 
 
 def add_edges(engine: Engine, children: Iterable[UUID], parent: UUID, *, required: bool = True) -> None:
-    rows = [{"job_id": child, "parent_id": parent, "required": required} for child in children]
+    rows = [{"job_id": child, "parent_id": parent, "required": required, "position": 0} for child in children]
     with engine.begin() as connection:
         connection.execute(insert(DEPENDENCY), rows)
 
@@ -53,19 +52,33 @@ def insert_sample_steps(engine: Engine) -> None:
     update_job(engine, STEPS_JOB_ID, receiving=["approval"], available_at=deadline, created_at=start)
     update_job(engine, STEPS_JOB_ID, claimed_at=start + timedelta(seconds=395))
     steps = [
-        (2, "load order", {"id": 4711, "total": "129.00"}),
-        (41, "check stock", "returned"),
-        (95, ERROR_PREFIX + "void payment", {"error": '"CardError: The charge has already been captured"'}),
-        (95.1, "cool off", {"sleep": 300.0}),
-        (420, "ask manager", {"ticket": "REF-208"}),
+        (2, "result", "load order", {"id": 4711, "total": "129.00"}),
+        (41, "result", "check stock", "returned"),
+        (95, "failure", "void payment", {"error": '"CardError: The charge has already been captured"'}),
+        (95.1, "sleep", "cool off", {"sleep": 300.0}),
+        (420, "result", "ask manager", {"ticket": "REF-208"}),
     ]
     rows = [
-        {"job_id": STEPS_JOB_ID, "name": name, "value": value, "created_at": start + timedelta(seconds=seconds)}
-        for seconds, name, value in steps
+        {
+            "job_id": STEPS_JOB_ID,
+            "kind": kind,
+            "name": name,
+            "data": value,
+            "created_at": start + timedelta(seconds=seconds),
+        }
+        for seconds, kind, name, value in steps
     ]
     insert_jobs(engine, "pending", topic="search.index", id=f"'{BACKFILL_JOB_ID}'", updated_at="now()")
     update_job(engine, BACKFILL_JOB_ID, claimed_at=now, available_at=now, progress={"done": 54_000, "total": 200_000})
-    rows.append({"job_id": BACKFILL_JOB_ID, "name": "", "value": {"batches": 54, "rows": 54_000}, "created_at": start})
+    rows.append(
+        {
+            "job_id": BACKFILL_JOB_ID,
+            "kind": "cursor",
+            "name": "batches",
+            "data": {"batches": 54, "rows": 54_000},
+            "created_at": start,
+        }
+    )
     with engine.begin() as connection:
         connection.execute(insert(STEP), rows)
         connection.execute(insert(WAIT).values(job_id=STEPS_JOB_ID, name="approval", expires_at=deadline))

@@ -66,5 +66,5 @@ def finish(session: Session, queue: brooq.Queue, job: brooq.Job) -> list[str]:
     return outcomes
 
 
-def replay(session: Session, job: brooq.Job) -> brooq.Job:
-    return session.get_one(brooq.Job, brooq.replay(session, job.id).id)
+def replay(session: Session, job: brooq.Job, *, retry_steps: bool = False) -> brooq.Job:
+    return session.get_one(brooq.Job, brooq.replay(session, job.id, retry_steps=retry_steps).id)

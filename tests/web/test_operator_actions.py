@@ -90,7 +90,7 @@ def test_interrupted_bulk_action_is_audited(engine: Engine, api: ApiClient, capl
 def test_step_with_a_dot_in_its_name_is_masked(engine: Engine) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     with engine.begin() as connection:
-        connection.exec_driver_sql(f"INSERT INTO brooq_step (job_id, name, value) VALUES ('{job_id}', 'card.pin', '1')")
+        connection.exec_driver_sql(f"INSERT INTO brooq_step (job_id, name, data) VALUES ('{job_id}', 'card.pin', '1')")
 
     (step,) = ApiClient(engine, masks=["card.pin"]).get(f"jobs/{job_id}")["steps"]
 

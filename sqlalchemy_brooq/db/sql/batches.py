@@ -18,24 +18,24 @@ from sqlalchemy_brooq.db.sql.common import (
     owned,
     skip_locked,
 )
-from sqlalchemy_brooq.db.sql.steps import renewed_attempts
-from sqlalchemy_brooq.models import JOB, STEP
+from sqlalchemy_brooq.db.sql.steps import kind_literal, of_kind, renewed_attempts
+from sqlalchemy_brooq.models import JOB, STEP, StepKind
 from sqlalchemy_brooq.states import Event
 
-_NAME: Final = literal_column("''", Text())  # a step's name cannot be empty
-IS_CURSOR: Final = STEP.c.name == _NAME
+_NAME: Final = literal_column("'batches'", Text())
+IS_CURSOR: Final = of_kind(StepKind.CURSOR) & (STEP.c.name == _NAME)  # the name completes the primary key
 
 
 def load_cursor() -> AnySelect:
     """Select the cursor of the job ``job_id`` as JSON text; no row before its first batch has committed."""
-    return select(cast(STEP.c.value, Text)).where(STEP.c.job_id == JOB_ID, IS_CURSOR)
+    return select(cast(STEP.c.data, Text)).where(STEP.c.job_id == JOB_ID, IS_CURSOR)
 
 
 def save_cursor() -> Executable:
     """Store the JSON text ``json`` as the cursor of the job ``id``. The transaction must have passed the fence."""
-    value = cast(bindparam("json", type_=Text), JSONB)
-    row = insert(STEP).inline().values(job_id=bindparam("id"), name=_NAME, value=value)
-    return row.on_conflict_do_update(index_elements=["job_id", "name"], set_={"value": row.excluded.value})
+    kind, data = kind_literal(StepKind.CURSOR), cast(bindparam("json", type_=Text), JSONB)
+    row = insert(STEP).inline().values(job_id=bindparam("id"), name=_NAME, kind=kind, data=data)
+    return row.on_conflict_do_update(index_elements=STEP.primary_key, set_={"data": row.excluded.data})
 
 
 def requeue_for_next_batch() -> Executable:

@@ -79,7 +79,7 @@ _GIVEN_EDGES: Final = select(
             "job_id": UUID_ARRAY,
             "parent_id": UUID_ARRAY,
             "required": PackedArray(Boolean(), str),
-            "position": PackedArray(Integer(), lambda position: "NULL" if position is None else str(position)),
+            "position": PackedArray(Integer(), str),
         },
     )
 )

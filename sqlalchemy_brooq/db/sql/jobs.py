@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
+from sqlalchemy import and_, any_, bindparam, case, cast, false, func, literal_column, or_, select, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Double, Text
 
@@ -40,9 +40,9 @@ from sqlalchemy_brooq.db.sql.common import (
 from sqlalchemy_brooq.db.sql.dependencies import failure
 from sqlalchemy_brooq.db.sql.messages import messages_and_waits
 from sqlalchemy_brooq.db.sql.replays import IS_CLEARED, IS_REPLAY, REPLAY, has_replay, predecessors
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, RECEIVED_PREFIX
+from sqlalchemy_brooq.db.sql.steps import kind_literal, of_kind
 from sqlalchemy_brooq.db.sql.workers import worker_gone
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, OPTION_COLUMNS, STEP
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, OPTION_COLUMNS, STEP, StepKind
 from sqlalchemy_brooq.states import (
     CANCEL_ATTRIBUTION,
     CANCELABLE,
@@ -51,6 +51,7 @@ from sqlalchemy_brooq.states import (
     LEASED,
     REPLAY_ATTRIBUTION,
     TERMINAL,
+    UNSUCCESSFUL,
     JobState,
 )
 
@@ -76,8 +77,6 @@ MAX_LISTED_BYTES: Final = 10_000
 """The size limit of each payload or result in a list."""
 TOO_LARGE: Final = '"(too large to show here)"'
 """The JSON that replaces a value above a size limit. Truncated JSON could not be masked."""
-SLEEP_PATTERN: Final = r'^\{"sleep": ([0-9]{1,10}\.[0-9]+)\}$'
-"""Matches the value of a step that is a sleep, in Python and in SQL. The group is the duration in seconds."""
 
 SHOWN_OPTIONS: Final = tuple(name for name in OPTION_COLUMNS if name not in PRIVATE_FIELDS.values())
 """The columns with a job's enqueue options that its details always show; `PRIVATE_FIELDS` are left out."""
@@ -192,7 +191,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         "replayed": REPLAY.c.meta[REPLAY_ATTRIBUTION],
     }
     # Show only the counts of the batch cursor. It also has a key from the application's table, which no mask hides.
-    batches = json_object(count=STEP.c.value["batches"], rows=STEP.c.value["rows"])
+    batches = json_object(count=STEP.c.data["batches"], rows=STEP.c.data["rows"])
     counts = select(cast(batches, Text)).where(STEP.c.job_id == job_id, IS_CURSOR)
     first_step = select(func.min(STEP.c.created_at)).where(STEP.c.job_id == job_id).scalar_subquery()
     return (
@@ -211,23 +210,18 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
 
 
 def latest_steps(job_id: UUID, limit: int) -> AnySelect:
-    """Select a job's steps, newest first: (name, created_at, value, error, total), where ``total`` counts them all.
+    """Select a job's steps and sleeps, newest first: (name, kind, created_at, value, error, total).
 
-    A step has either a ``value`` or the text of a stored ``error``.
+    A step has either a ``value`` or the text of a stored ``error``. ``total`` counts them all.
     """
-    is_error = STEP.c.name.startswith(ERROR_PREFIX)
-    name = case((is_error, func.substr(STEP.c.name, len(ERROR_PREFIX) + 1)), else_=STEP.c.name)
-    result = STEP.alias("result")
-    has_result = and_(is_error, exists().where(result.c.job_id == job_id, result.c.name == name))
-    columns = name.label("name"), STEP.c.created_at, STEP.c.value, is_error.label("is_error")
-    steps = select(*columns, func.count().over().label("total")).where(
-        STEP.c.job_id == job_id, ~IS_CURSOR, ~STEP.c.name.startswith(RECEIVED_PREFIX), ~has_result
-    )
+    is_shown = of_kind(StepKind.RESULT, StepKind.FAILURE, StepKind.SLEEP)
+    steps = select(STEP, func.count().over().label("total")).where(STEP.c.job_id == job_id, is_shown)
     step = steps.order_by(STEP.c.created_at.desc(), STEP.c.name).limit(limit).subquery().c
-    value = case((~step.is_error, _json_text(step.value, MAX_LISTED_BYTES))).label("value")
-    error = case((step.is_error, step.value["error"].astext)).label("error")
+    is_failure = step.kind == kind_literal(StepKind.FAILURE)
+    value = case((~is_failure, _json_text(step.data, MAX_LISTED_BYTES))).label("value")
+    error = case((is_failure, step.data["error"].astext)).label("error")
     created_at = clamp_timestamp(step.created_at).label("created_at")
-    return select(step.name, created_at, value, error, step.total).order_by(step.created_at.desc())
+    return select(step.name, step.kind, created_at, value, error, step.total).order_by(step.created_at.desc())
 
 
 def latest_messages(job_id: UUID, limit: int) -> AnySelect:
@@ -325,9 +319,17 @@ def count_hooks(ids: Collection[UUID]) -> AnySelect:
     return select(func.count().filter(_STARTS_HOOK)).where(JOB.c.id.in_(ids))
 
 
+def first_with_failed_step(ids: Collection[UUID]) -> AnySelect:
+    """Select one of the jobs *ids* that is dead or canceled, has a failed step, and has no replay."""
+    is_given = STEP.c.job_id == any_(bindparam("job_id", list(ids), type_=UUID_ARRAY))
+    failed = select(STEP.c.job_id).where(is_given, of_kind(StepKind.FAILURE))
+    is_open = in_states(UNSUCCESSFUL).is_(true()), ~has_replay()  # IS TRUE: by ID, not via a partial index
+    return select(JOB.c.id).where(in_array(JOB.c.id, failed), *is_open).limit(1)
+
+
 def is_sleeping() -> ColumnElement[bool]:
     """Match jobs that are suspended in `Claim.sleep`: they have an unfinished sleep, and are not due before it ends."""
-    seconds = cast(func.substring(cast(STEP.c.value, Text), SLEEP_PATTERN), Double)
+    seconds = case((of_kind(StepKind.SLEEP), cast(STEP.c.data["sleep"].astext, Double)))
     ends_at = to_seconds(STEP.c.created_at) + seconds
     latest_end = to_seconds(JOB.c.available_at) + 1  # allows for rounding
     sleeps = select(STEP.c.name).where(STEP.c.job_id == JOB.c.id, ends_at.between(to_seconds(func.now()), latest_end))

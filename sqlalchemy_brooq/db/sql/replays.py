@@ -15,6 +15,7 @@ from sqlalchemy import (
     Table,
     all_,
     and_,
+    any_,
     bindparam,
     case,
     cast,
@@ -44,8 +45,8 @@ from sqlalchemy_brooq.db.sql.common import (
     materialized,
 )
 from sqlalchemy_brooq.db.sql.dependencies import COPIES, blocking_values, failure, has_children, with_copied_edges
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED
-from sqlalchemy_brooq.models import JOB, MESSAGE, OPTION_COLUMNS, STEP
+from sqlalchemy_brooq.db.sql.steps import HANDLED, kind_literal, of_kind
+from sqlalchemy_brooq.models import JOB, MESSAGE, OPTION_COLUMNS, STEP, StepKind
 from sqlalchemy_brooq.states import (
     ENDED_BY_STEP,
     HOOK_FOR,
@@ -68,6 +69,7 @@ IS_REPLAY: Final = and_(REPLAY.c.topic == JOB.c.topic, REPLAY.c.idempotency_key 
 """Joins a job to its `REPLAY`."""
 
 _IS_NOT_RESTARTED: Final = JOB.c.id != all_(bindparam("restart_id", type_=UUID_ARRAY))
+_RETRY_STEPS_IDS: Final = bindparam("retry_steps_id", type_=UUID_ARRAY)
 _MAX_ID: Final = UUID(int=2**128 - 1)
 _DROPPED_COLUMNS: Final = ("idempotency_key", "debounce_key")
 _COPIED_COLUMNS: Final = ("topic", "priority", "payload", *(n for n in OPTION_COLUMNS if n not in _DROPPED_COLUMNS))
@@ -85,7 +87,8 @@ def replay_chunk() -> Executable:
 
     Jobs are skipped if they have a replay, a cleared payload or a failed parent, or if an unfinished job has their
     unique key. The payload is copied on the server, because decoding it in Python could change a number. The other
-    parameters are ``by``, ``reason``, and the array ``restart_id`` of the jobs whose copies start over.
+    parameters are ``by``, ``reason``, the array ``restart_id`` of the jobs whose copies start over, and the array
+    ``retry_steps_id`` of the jobs whose copies continue and repeat all failed steps.
     """
     copied = {key: JOB.c.meta[key] for key in _COPIED_META}
     copied |= {REPLAY_ATTRIBUTION: attribution(), PREDECESSORS: _predecessors_of_copy()}
@@ -145,7 +148,7 @@ def _start_of_copy() -> ColumnElement[Any]:
 
 
 def _predecessors_of_copy() -> ColumnElement[Any]:
-    continues = and_(in_states(UNSUCCESSFUL).is_(true()), _IS_NOT_RESTARTED)
+    continues = and_(in_states(UNSUCCESSFUL).is_(true()), _IS_NOT_RESTARTED) | (JOB.c.id == any_(_RETRY_STEPS_IDS))
     earlier = case((is_json(predecessors(), "array"), predecessors()), else_=func.jsonb_build_array())
     return case((continues, earlier.concat(func.jsonb_build_array(JOB.c.id))))
 
@@ -159,33 +162,28 @@ def _with_copied_progress(new_jobs: AnySelect) -> Executable:
     new = new_jobs.selected_columns
     is_continuing = among(COPIES.c.id, select(new.id).where(new.continues))
 
-    def copy_rows(table: Table, *conditions: ColumnElement[bool]) -> CTE:
-        values = [COPIES.c.id if column is table.c.job_id else column for column in table.c]
+    def copy_rows(table: Table, is_dropped: ColumnElement[bool], **changed: ColumnElement[Any]) -> CTE:
+        values = {**dict(table.c.items()), "job_id": COPIES.c.id, **changed}
         of_originals = (
             table.c.job_id == COPIES.c.job_id,
             in_array(table.c.job_id, select(COPIES.c.job_id).correlate(None)),
         )
-        rows = select(*values).where(*of_originals, is_continuing, *conditions)
-        return insert(table).from_select(list(table.c), materialized(rows)).cte(f"copied_{table.name}")
+        rows = select(*values.values()).where(*of_originals, is_continuing, is_dropped.is_not(true()))
+        # A step that is retried for the second time has a row of the kind RETRIED already.
+        copied = insert(table).from_select(list(values), materialized(rows)).on_conflict_do_nothing()
+        return copied.cte(f"copied_{table.name}")
 
-    steps = copy_rows(STEP, _is_repeated(STEP, STEP.c.name.startswith(ERROR_PREFIX)).is_not(true()))
-    return new_jobs.add_cte(steps, copy_rows(MESSAGE, _is_repeated(MESSAGE, MESSAGE.c.timed_out).is_not(true())))
+    # A failure is repeated by leaving out its row, if the task did not handle it and a failure has ended the job.
+    is_failure, retries_all = of_kind(StepKind.FAILURE), STEP.c.job_id == any_(_RETRY_STEPS_IDS)
+    is_repeated = is_failure & _is_unhandled(STEP.c.data) & (retries_all | _was_ended_by_step(STEP))
+    kind = case((is_failure & retries_all, kind_literal(StepKind.RETRIED)), else_=STEP.c.kind)
+    waits_again = MESSAGE.c.timed_out & _is_unhandled(MESSAGE.c.value) & _was_ended_by_step(MESSAGE)
+    return new_jobs.add_cte(copy_rows(STEP, is_repeated, kind=kind), copy_rows(MESSAGE, waits_again))
 
 
-def _is_repeated(table: Table, is_failure: ColumnElement[bool]) -> ColumnElement[bool]:
-    """Match the failed steps or timed-out waits that a replay tries again, and whose rows are therefore not copied.
+def _is_unhandled(failure: ColumnElement[Any]) -> ColumnElement[bool]:
+    return func.jsonb_extract_path_text(failure, HANDLED) == "false"
 
-    These are the failures that the task did not handle (`HANDLED`), in a job that a failure has ended
-    (`ENDED_BY_STEP`). Version 0.3.0 wrote neither key. Its failures count as handled if a step was stored after them,
-    and a timeout counts as having ended its job if the job's ``last_error`` contains "TimeoutError".
-    """
-    handled = func.jsonb_extract_path(table.c.value, HANDLED, type_=JSONB)
-    later = STEP.alias("later")
-    is_later = later.c.job_id == table.c.job_id, later.c.created_at >= table.c.created_at, later.c.name != table.c.name
-    has_later_step = select(later.c.name).where(*is_later).limit(1).correlate(table).scalar_subquery().is_not(None)
-    is_unhandled = case((handled.is_(None), ~has_later_step), else_=cast(handled, Text) == "false")
-    meta = job_column("meta", table.c.job_id)
-    ended_by_step: ColumnElement[bool] = func.jsonb_extract_path(meta, ENDED_BY_STEP).is_not(None)
-    if table is MESSAGE:
-        ended_by_step |= handled.is_(None) & job_column("last_error", table.c.job_id).contains(TimeoutError.__name__)
-    return case((is_failure, ended_by_step & is_unhandled))
+
+def _was_ended_by_step(table: Table) -> ColumnElement[bool]:
+    return func.jsonb_extract_path(job_column("meta", table.c.job_id), ENDED_BY_STEP).is_not(None)

@@ -1,17 +1,8 @@
 """Statements for ``brooq_step``, which stores what a job has done so far.
 
-======================== ===================================== ===========
-row                      name                                  is progress
-======================== ===================================== ===========
-the result of a step     the step's name                       yes
-a received message       `RECEIVED_PREFIX` and its name        yes
-the cursor of batches    empty                                 yes
-a sleep                  the sleep's name                      no
-a step's final failure   `ERROR_PREFIX` and the step's name    yes
-======================== ===================================== ===========
-
-A row that is progress resets the job's attempts in the same transaction (`renewed_attempts`). A replay that continues
-a job gets a copy of the rows, except for the failures that it repeats; see `HANDLED`.
+Storing any `StepKind` but a sleep is progress, which resets the job's attempts in the same transaction
+(`renewed_attempts`). A replay that continues a job gets a copy of the rows, except for the failures that it repeats;
+see `HANDLED`.
 """
 
 from __future__ import annotations
@@ -41,44 +32,50 @@ from sqlalchemy_brooq.db.sql.common import (
     owned,
     per_row,
 )
-from sqlalchemy_brooq.models import JOB, MESSAGE, STEP
-from sqlalchemy_brooq.states import HOOK_FOR, MAX_NAME_LENGTH, Event
+from sqlalchemy_brooq.models import JOB, MESSAGE, STEP, StepKind
+from sqlalchemy_brooq.states import HOOK_FOR, Event
 
 _META: Final = cast(JOB.c.meta, Text).label("meta")
-
-# The padding makes these names longer than any step's, so no version of this library mistakes such a row for a result.
-ERROR_PREFIX: Final = "error:".ljust(MAX_NAME_LENGTH)
-RECEIVED_PREFIX: Final = "received:".ljust(MAX_NAME_LENGTH)
 
 HANDLED: Final = "handled"
 """A key in the stored value of a failed step or a timed-out wait: whether the task caught the error and went on.
 
 It is false at first, and becomes true when a step that the task has called afterwards is stored. A replay does not
-repeat a handled failure: a task that refunded an order after shipping failed must not ship it after all. Rows written
-by version 0.3.0 lack the key.
+repeat a handled failure: a task that refunded an order after shipping failed must not ship it after all.
 """
 
 
+def kind_literal(kind: StepKind) -> ColumnElement[str]:
+    """Return *kind* as an SQL literal."""
+    return literal_column(f"'{kind}'", Text())
+
+
+def of_kind(*kinds: StepKind) -> ColumnElement[bool]:
+    """Match the rows of ``brooq_step`` that have one of *kinds*."""
+    return STEP.c.kind.in_([kind_literal(kind) for kind in kinds])
+
+
 def load_steps() -> Executable:
-    """Select (name, value, created_at, now) of the steps of the job ``job_id``. The value is JSON text."""
+    """Select (name, kind, data, created_at, now) of the steps of the job ``job_id``. The data is JSON text."""
     return select(*_columns(STEP)).where(STEP.c.job_id == JOB_ID)
 
 
 def save_step(*, is_progress: bool, marks_handled: bool = False) -> Executable:
-    """Insert a job's step unless it has one of that name; returns the stored row, with the columns of `load_steps`.
+    """Insert a job's step unless it exists; returns the stored row, with the columns of `load_steps`.
 
-    Parameters: ``step``, ``json``, and those of `while_owned`.
+    Parameters: ``step``, ``step_kind``, ``json``, and those of `while_owned`.
 
     Args:
         is_progress: Whether to also reset the job's ``attempts`` and ``requeues``; see `renewed_attempts`.
-        marks_handled: Whether to also mark as `HANDLED` the rows in the array ``failures``, and the timeouts of the
+        marks_handled: Whether to also mark as `HANDLED` the steps in the array ``failures``, and the timeouts of the
             messages in the array ``timeouts``.
     """
-    row = while_owned(bindparam("step", type_=Text), cast(bindparam("json", type_=Text), JSONB))
+    data = cast(bindparam("json", type_=Text), JSONB)
+    row = while_owned(bindparam("step", type_=Text), bindparam("step_kind", type_=Text), data)
     saved = (
         insert(STEP)
-        .from_select(["job_id", "name", "value"], row)
-        .on_conflict_do_update(index_elements=["job_id", "name"], set_={"value": STEP.c.value})
+        .from_select(["job_id", "name", "kind", "data"], row)
+        .on_conflict_do_update(index_elements=STEP.primary_key, set_={"data": STEP.c.data})
     )
     if not is_progress:
         return saved.returning(*_columns(STEP))
@@ -89,9 +86,11 @@ def save_step(*, is_progress: bool, marks_handled: bool = False) -> Executable:
     updates = [update(JOB).where(JOB.c.id == job_id, would_change).values(values).cte("renewed")]
     if marks_handled:
         mark = handled_mark(is_handled=True)
-        for table, names, value in (STEP, "failures", STEP.c.value.concat(mark)), (MESSAGE, "timeouts", mark):
+        failures = update(STEP).where(of_kind(StepKind.FAILURE)).values(data=STEP.c.data.concat(mark))
+        timeouts = update(MESSAGE).values(value=mark)
+        for table, names, marking in (STEP, "failures", failures), (MESSAGE, "timeouts", timeouts):
             is_listed = table.c.name == any_(bindparam(names, type_=TEXT_ARRAY))
-            updates.append(update(table).where(table.c.job_id == job_id, is_listed).values(value=value).cte(names))
+            updates.append(marking.where(table.c.job_id == job_id, is_listed).cte(names))
     return select(*_columns(step)).add_cte(*updates)
 
 
@@ -150,4 +149,4 @@ def while_owned(*values: ColumnElement[Any]) -> AnySelect:
 
 
 def _columns(step: FromClause) -> tuple[ColumnElement[Any], ...]:
-    return step.c.name, cast(step.c.value, Text).label("value"), step.c.created_at, NOW.label("now")
+    return step.c.name, step.c.kind, cast(step.c.data, Text).label("data"), step.c.created_at, NOW.label("now")

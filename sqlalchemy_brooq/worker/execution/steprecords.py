@@ -1,6 +1,6 @@
-"""Reads and writes what a job has done so far: its steps, sleeps, waits and messages. `db.sql.steps` lists the rows.
+"""Reads and writes what a job has done so far: its steps, sleeps, waits and messages. `StepKind` lists the rows.
 
-A sleep is a step whose value is its duration. It ends that long after its row was created, whatever happens to the
+The row of a sleep stores its duration. It ends that long after its row was created, whatever happens to the
 attempt: after a crash, the next attempt sleeps for the time that remains. A wait is a sleep that its message ends
 early; see `worker.services.messages`.
 """
@@ -23,10 +23,10 @@ from sqlalchemy_brooq.db.connecting import reconnect_delays
 from sqlalchemy_brooq.db.errors import is_transient
 from sqlalchemy_brooq.db.sql import dependencies as dependencies_sql
 from sqlalchemy_brooq.db.sql import messages as messages_sql
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX, HANDLED, RECEIVED_PREFIX, load_steps, save_step, update_owned
+from sqlalchemy_brooq.db.sql.steps import HANDLED, load_steps, save_step, update_owned
 from sqlalchemy_brooq.db.transactions import Rows
 from sqlalchemy_brooq.errors import LeaseLost, ResultUnavailable, StepFailed, mark_misuse, message_timeout
-from sqlalchemy_brooq.models import read_predecessors
+from sqlalchemy_brooq.models import StepKind, read_predecessors
 from sqlalchemy_brooq.states import JobState, Parent
 from sqlalchemy_brooq.util.durations import DurationLike, parse_bounded_duration
 from sqlalchemy_brooq.worker.execution.attempt import Attempt
@@ -79,7 +79,7 @@ class StepRecords:
         self.tracker = tracker
         self._store = store
         self._predecessors = read_predecessors(claim_state(self._claim).read_meta())
-        self._steps: dict[str, Any] | None = None
+        self._steps: dict[tuple[str, str], Any] | None = None
         self._messages: dict[str, Any] | None = None
         self._load_lock = threading.Lock()  # so that concurrent steps do not each read all rows
 
@@ -94,59 +94,64 @@ class StepRecords:
 
     def find_step(self, name: str) -> str | StepFailed | None:
         """Return the result as JSON text, or the failure, that an earlier attempt has stored for a step."""
-        rows = self._load_steps()
-        if name in rows:
-            return str(rows[name].value)
-        failure = rows.get(ERROR_PREFIX + name)
-        return None if failure is None else StepFailed(name, json.loads(json.loads(failure.value)["error"]))
+        if stored := self._find_result_or_sleep(name):
+            return str(stored.data)
+        failure = self._load_steps().get((StepKind.FAILURE, name))
+        return None if failure is None else StepFailed(name, json.loads(json.loads(failure.data)["error"]))
 
-    def save_result(self, name: str, value: str, handled: Collection[StepKey] = ()) -> str:
+    def save_result(
+        self, name: str, value: str, handled: Collection[StepKey] = (), kind: StepKind = StepKind.RESULT
+    ) -> str:
         """Store the JSON text *value* as progress, and return the text that later attempts will read.
 
         Args:
             name: The name of the row.
-            value: The row's value.
+            value: The row's data.
             handled: The failed steps and timed-out waits after which the task has continued. They are marked as
                 handled, so that a replay raises them again instead of repeating the step or the wait.
+            kind: The row's kind.
         """
-        failures = [ERROR_PREFIX + key.name for key in handled if key.kind == "step"]
+        failures = [key.name for key in handled if key.kind == "step"]
         timeouts = [key.name for key in handled if key.kind == "message"]
         marks = {"failures": failures, "timeouts": timeouts} if handled else {}
         statement = SAVE_STEP_AFTER_FAILURES if handled else SAVE_STEP
-        row = self._save(self._store.execute, statement, step=name, json=value, **marks)
+        row = self._save(self._store.execute, statement, step=name, step_kind=kind.value, json=value, **marks)
         self.now = row.now
         self.unhandled.difference_update(handled)
         self.attempt.progressed_at = time.monotonic()
         claim_state(self._claim).has_progressed = True
-        return str(row.value)
+        return str(row.data)
 
     def save_failure(self, name: str, error: str, handled: Collection[StepKey]) -> StepFailed:
         """Like `save_result`, for the final failure of a step. Return the exception that the task gets for it."""
+        # If a refund has followed this step's earlier failure, it is stored already, and will not mark this failure.
+        is_handled = (StepKind.RETRIED, name) in self._load_steps()
         # JSON within a string is ASCII, so the database accepts it whatever its encoding is.
-        self.save_result(ERROR_PREFIX + name, json.dumps({"error": json.dumps(error), HANDLED: False}), handled)
+        self.save_result(name, json.dumps({"error": json.dumps(error), HANDLED: is_handled}), handled, StepKind.FAILURE)
         return StepFailed(name, error)
 
     def sleep(self, name: str, duration: DurationLike) -> datetime | None:
         """Start a sleep unless it has begun earlier. Return when it ends, or ``None`` if it is over."""
-        stored = self._load_steps().get(name)
+        stored = self._find_result_or_sleep(name)
         if stored and _end_of_sleep(stored) <= stored.now:
             return None
-        value = stored.value if stored else json.dumps({"sleep": parse_wait(duration).total_seconds()})
-        row = self._save(self._store.execute, SAVE_SLEEP, step=name, json=value)
+        kind = stored.kind if stored else StepKind.SLEEP.value
+        value = stored.data if stored else json.dumps({"sleep": parse_wait(duration).total_seconds()})
+        row = self._save(self._store.execute, SAVE_SLEEP, step=name, step_kind=kind, json=value)
         self.now = row.now
         return _end_of_sleep(row)
 
     def receive(self, name: str, duration: DurationLike) -> str | TimeoutError | datetime:
         """Return a message as JSON text, its ``TimeoutError``, or else the time until which the job has to wait."""
-        if (received := self._load_steps().get(RECEIVED_PREFIX + name)) is not None:
-            return str(received.value)
+        if (received := self._load_steps().get((StepKind.MESSAGE, name))) is not None:
+            return str(received.data)
         timeout = parse_wait(duration)
         message = self._load_messages().get(name) or self._wait_for_message(name, timeout)
         if isinstance(message, datetime):
             return message
         if message.timed_out:
             return message_timeout(name)
-        return self.save_result(RECEIVED_PREFIX + name, message.value)
+        return self.save_result(name, message.value, kind=StepKind.MESSAGE)
 
     def save_wait(self, name: str, timeout: timedelta) -> timedelta:
         """Start the wait for a message unless it has begun earlier, and return how much of it remains."""
@@ -190,13 +195,18 @@ class StepRecords:
         close = partial(self._store.execute_unless_locked, messages_sql.close_predecessors(), **parameters)
         return bool(self._retry(lambda: close() is not None))
 
-    def _load_steps(self) -> dict[str, Any]:
-        """Return the rows that earlier attempts have stored, by name."""
+    def _find_result_or_sleep(self, name: str) -> Any:
+        """Return the row of that name, or ``None``. Steps and sleeps share a namespace, so either finds both kinds."""
+        rows = self._load_steps()
+        return rows.get((StepKind.RESULT, name)) or rows.get((StepKind.SLEEP, name))
+
+    def _load_steps(self) -> dict[tuple[str, str], Any]:
+        """Return the rows that earlier attempts have stored, by kind and name."""
         if self._steps is None:
             with self._load_lock:
                 if self._steps is None:
                     self._adopt_messages()  # retention may delete the predecessors before the task gets to its wait
-                    self._steps = {row.name: row for row in self._read(LOAD_STEPS)}
+                    self._steps = {(row.kind, row.name): row for row in self._read(LOAD_STEPS)}
         return self._steps
 
     def _load_messages(self) -> dict[str, Any]:
@@ -292,4 +302,4 @@ def _to_parent(row: Any) -> Parent:
 
 def _end_of_sleep(row: Any) -> datetime:
     started_at: datetime = row.created_at.astimezone(UTC)
-    return started_at + timedelta(seconds=json.loads(row.value)["sleep"])
+    return started_at + timedelta(seconds=json.loads(row.data)["sleep"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import pickle
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -11,13 +10,11 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, insert, text
+from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job, StepFailed
-from sqlalchemy_brooq.db.sql.steps import ERROR_PREFIX
-from sqlalchemy_brooq.models import STEP
 from sqlalchemy_brooq.testing import crash_everywhere, fake_claim, run_job
 from tests.support.queues import MakeQueue
 from tests.support.steps import Declined, Service, finish, replay, soon, throw
@@ -64,12 +61,14 @@ def test_replay_repeats_only_the_failure_that_the_task_did_not_go_on_from(sessio
 @pytest.mark.parametrize(
     ("wrap", "outcomes"),
     [
-        (lambda error: throw(brooq.FailJob()), ["dead"]),
+        (lambda error: raise_from(brooq.FailJob(), None), ["dead"]),
+        (lambda error: throw(KeyError()), ["done"]),
+        (lambda error: brooq.current_claim().step("refund", chain), ["dead"]),
         pytest.param(lambda error: throw(ExceptionGroup("", [error, brooq.Snooze("1s")])), ["done"], marks=EXTENDED),
         (lambda error: raise_from(brooq.FailJob(), error), ["done"]),
         pytest.param(lambda error: raise_from(OSError(), error), ["done"], marks=EXTENDED),
     ],
-    ids=["other", "group", "cause", "retried cause"],
+    ids=["other", "context", "unfinished refund", "group", "cause", "retried cause"],
 )
 def test_replay_repeats_a_failure_only_if_it_ended_the_task(
     session: Session, queue: brooq.Queue, wrap: Callable[[Exception], None], outcomes: list[str]
@@ -89,7 +88,11 @@ def test_replay_repeats_a_failure_only_if_it_ended_the_task(
     assert finish(session, queue, replay(session, job)) == outcomes
 
 
-def raise_from(error: Exception, cause: Exception) -> None:
+def chain() -> None:
+    brooq.current_claim().chain(Job("next"))
+
+
+def raise_from(error: Exception, cause: Exception | None) -> None:
     raise error from cause
 
 
@@ -188,7 +191,7 @@ def test_step_failed_is_the_same_in_every_attempt(
     assert caplog.text.count("step 'a' raised") == 1
     assert (
         "s3cret"
-        not in caplog.text + session.execute(text("SELECT string_agg(value::text, '') FROM brooq_step")).scalar_one()
+        not in caplog.text + session.execute(text("SELECT string_agg(data::text, '') FROM brooq_step")).scalar_one()
     )
 
 
@@ -196,6 +199,8 @@ def test_step_failed_is_the_same_in_every_attempt(
     "mistake",
     [
         lambda claim: claim.step("a", object),
+        lambda claim: claim.step("a", swallow, chain),
+        pytest.param(lambda claim: claim.step("a", claim.on_success, id), marks=EXTENDED),
         pytest.param(lambda claim: [claim.step("a", int) for _ in range(2)], marks=EXTENDED),
         pytest.param(lambda claim: claim.sleep("a", "soon"), marks=EXTENDED),
         pytest.param(lambda claim: claim.step("outer", swallow, claim.step, "", int), marks=EXTENDED),
@@ -278,21 +283,51 @@ def test_replay_of_an_outage_continues_behind_a_semaphore(session: Session, queu
     assert service.calls == {"a": 1, "b": 1, "c": 2, "d": 1, "e": 1, "f": 1}
 
 
-@pytest.mark.parametrize(("rows", "outcome"), [([], "done"), pytest.param(["refund"], "dead", marks=EXTENDED)])
-def test_error_of_the_previous_version_is_a_failed_step(
-    session: Session, queue: brooq.Queue, rows: list[str], outcome: str
-) -> None:
-    service = Service()
-    queue.register("t", lambda claim: service.step("ship"))
-    job_id = brooq.enqueue(session, job := Job("t")).id
-    stored = {
-        ERROR_PREFIX + "ship": {"error": json.dumps("Declined: expired"), "exception": "{}"},
-        **dict.fromkeys(rows, 1),
-    }
-    session.execute(insert(STEP), [{"job_id": job_id, "name": name, "value": value} for name, value in stored.items()])
+@EXTENDED
+def test_chain_is_refused_inside_an_async_step_but_not_beside_it(session: Session, queue: brooq.Queue) -> None:
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        other = claim.astep("b", chain) if claim.payload else asyncio.to_thread(chain)
+        await asyncio.gather(Service().astep("a", soon()), other)
 
-    assert run_job(session, queue, job).error == "StepFailed: step 'ship' failed: Declined: expired"
-    assert finish(session, queue, replay(session, job)) == [outcome]
+    assert "claim.chain() was called inside step 'b'" in str(run_job(session, queue, Job("t", "inside")).error)
+    assert run_job(session, queue, Job("t")).outcome == "done"
+
+
+@pytest.mark.parametrize("state", ["dead", pytest.param("done", marks=EXTENDED)])
+def test_retry_steps_repeats_every_failure_and_no_result(session: Session, queue: brooq.Queue, state: str) -> None:
+    service = Service("a", "c", "d", error=brooq.FailJob)
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        with suppress(TimeoutError):
+            claim.receive("a", timeout="1h")
+        for name in "abcd":
+            with suppress(StepFailed):
+                service.step(name)
+        if service.failing and state == "dead":
+            raise brooq.FailJob
+
+    job = Job("t")
+    assert finish(session, queue, job) == ["requeued", state]
+    service.failing.clear()
+    with pytest.raises(brooq.InvalidJob, match="only one of the two"):
+        brooq.replay(session, job.id, restart=True, retry_steps=True)
+
+    assert finish(session, queue, replay(session, job, retry_steps=True)) == ["done"]  # without another wait
+    assert service.calls == {"a": 2, "b": 1, "c": 2, "d": 2}
+
+
+def test_refunded_step_that_fails_again_after_retry_steps_stays_handled(session: Session, queue: brooq.Queue) -> None:
+    service = Service("ship", error=brooq.FailJob)
+    queue.register("t", lambda claim: fulfil(service))
+    finish(session, queue, job := Job("t"))
+    for _ in range(2):
+        finish(session, queue, job := replay(session, job, retry_steps=True))
+    service.failing.clear()
+
+    assert finish(session, queue, replay(session, job)) == ["dead"]
+    assert service.calls == {"charge": 1, "ship": 3, "refund": 1}
 
 
 def test_crash_everywhere_follows_the_retries_of_a_step(session: Session, queue: brooq.Queue) -> None:

@@ -13,13 +13,15 @@ from uuid import UUID
 
 import pydantic
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
+from typing_extensions import TypedDict
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job
-from sqlalchemy_brooq.testing import advance, drain
+from sqlalchemy_brooq.testing import advance, drain, run_job
 from tests.support.queues import MakeQueue
+from tests.support.steps import Service, finish, replay
 
 T = TypeVar("T")
 ID = UUID(int=7)
@@ -116,23 +118,28 @@ def test_only_results_and_messages_are_progress(session: Session, queue: brooq.Q
     assert outcomes(session, queue)[-1] == state
 
 
-def test_job_of_the_previous_version_continues(session: Session, queue: brooq.Queue) -> None:
-    @queue.handler("t", keep_result=True)
-    def handle(claim: Claim) -> Any:
-        receipt = claim.step("charge", charge)
-        claim.sleep("nap", "1h")
-        return [receipt.id, claim.receive("m", timeout="1h"), claim.step("ship", int, "3")]
+def test_each_step_takes_one_statement(session: Session, queue: brooq.Queue) -> None:
+    statements: list[str] = []
 
-    session.add(job := Job("t"))
-    session.flush()
-    for statement in (
-        f"""INSERT INTO brooq_step VALUES (:id, 'charge', '{{"id": "{UUID(int=8)}", "total": "1"}}')""",
-        """INSERT INTO brooq_step VALUES (:id, 'nap', '{"sleep": 3600.0}', now() - interval '2 hours')""",
-        "INSERT INTO brooq_message VALUES (:id, 'm', '2', false, true)",
-    ):
-        session.execute(text(statement), {"id": job.id})
-    drain(session, queue)
-    assert job.result == [str(UUID(int=8)), 2, 3]
+    @queue.handler("t", retry_on=OSError, keep_result=True)
+    def handle(claim: Claim) -> int:
+        statements.clear()
+        claim.step("first", int)
+        with suppress(brooq.StepFailed):
+            claim.step("failing", int, "x")
+        claim.step("after a failure", int)
+        return sum("SAVEPOINT" not in statement for statement in statements)
+
+    def record(statement: str, **_: object) -> None:
+        statements.append(statement)
+
+    event.listen(Engine, "before_cursor_execute", record, named=True)
+    try:
+        run_job(session, queue, job := Job("t"))
+    finally:
+        event.remove(Engine, "before_cursor_execute", record)
+
+    assert job.result == 1 + 3  # the first step also reads the stored ones
 
 
 # -- the types of results
@@ -155,6 +162,14 @@ class Renamed(pydantic.BaseModel):
 @dataclass
 class Blob:
     data: bytes
+
+
+class Count(TypedDict):
+    id: int
+
+
+class Basket(TypedDict):
+    receipt: Receipt
 
 
 def charge() -> Receipt:
@@ -222,7 +237,7 @@ def test_step_returns_its_annotation(session: Session, queue: brooq.Queue, caplo
 
     assert results == [[value for _, value in values] + [charge()] * len(receipts)] * 2
     assert not caplog.records
-    assert session.scalar(text("SELECT value FROM brooq_step WHERE name = '10'")) == charge().model_dump(mode="json")
+    assert session.scalar(text("SELECT data FROM brooq_step WHERE name = '10'")) == charge().model_dump(mode="json")
 
 
 @pytest.mark.parametrize(
@@ -236,13 +251,19 @@ def test_step_returns_its_annotation(session: Session, queue: brooq.Queue, caplo
             marks=pytest.mark.extended,
         ),
         pytest.param(
-            returning(Receipt, {"id": "hunter2"}),
+            returning(Count, {"id": "hunter2"}),
             {"id": "hunter2"},
             "correct the annotation or the value",
             marks=pytest.mark.extended,
         ),
+        pytest.param(
+            returning(dict[str, Receipt], {"a": None}),
+            {"a": None},
+            "correct the annotation",
+            marks=pytest.mark.extended,
+        ),
     ],
-    ids=["missing", "vague", "wrong"],
+    ids=["missing", "vague", "wrong", "none for a model"],
 )
 def test_json_form_comes_with_one_warning(
     session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture, function: Any, expected: Any, advice: str
@@ -253,3 +274,48 @@ def test_json_form_comes_with_one_warning(
     assert "step '0'" in caplog.messages[0]
     assert "step '1'" not in caplog.text
     assert "hunter2" not in caplog.text
+
+
+def test_stored_result_that_no_longer_fits_stops_the_job(session: Session, queue: brooq.Queue) -> None:
+    service, function = Service(), returning(Receipt, charge())
+
+    @queue.handler("t", keep_result=True)
+    def handle(claim: Claim) -> Any:
+        try:
+            receipt = claim.step("charge", function)
+            claim.sleep("nap", "1h")
+            return claim.step("ship", getattr, receipt, "total")
+        except Exception:
+            return service.step("refund")
+
+    run_job(session, queue, job := Job("t"))
+    advance(session, "1d")
+    function = returning(Blob, None)
+    assert finish(session, queue, job) == ["dead"]
+    assert "step 'charge' does not fit" in str(job.last_error)
+
+    function = returning(Receipt, None)
+    assert finish(session, queue, copy := replay(session, job)) == ["done"]
+    assert (copy.result, service.calls) == ("9.90", {})
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Receipt, {"id": "hunter2"}),
+        (list[Blob] | None, [{"id": "hunter2"}]),
+        (dict[str, tuple[int, Receipt]], {"a": [1, {}]}),
+        (Basket, {"receipt": {}}),
+    ],
+)
+def test_new_result_that_would_arrive_as_a_dict_is_stored(
+    session: Session, queue: brooq.Queue, annotation: Any, value: Any
+) -> None:
+    @queue.handler("t")
+    async def handle(claim: Claim) -> None:
+        await claim.astep("a", returning(annotation, value))
+
+    assert finish(session, queue, job := Job("t")) == ["dead"]
+    assert "hunter2" not in str(job.errors)
+    assert session.scalar(text("SELECT data FROM brooq_step")) == value
