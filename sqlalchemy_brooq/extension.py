@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import contextvars
 import json
+import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, NamedTuple, NoReturn, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 from uuid import UUID
 
 from sqlalchemy import Connection, Engine
@@ -22,12 +23,12 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config.options import HandlerOptions
-from sqlalchemy_brooq.db.connecting import check_out
-from sqlalchemy_brooq.db.errors import format_error, is_transient
-from sqlalchemy_brooq.db.sockets import SocketHandle
+from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT, check_out, limit_connect, reconnect_delays
+from sqlalchemy_brooq.db.errors import format_error, is_transient, standard_errors
+from sqlalchemy_brooq.db.sockets import SocketHandle, SocketTimeout, abort_after
 from sqlalchemy_brooq.db.sql.steps import renewed_attempts, update_unfinished
 from sqlalchemy_brooq.db.transactions import short_transaction
-from sqlalchemy_brooq.errors import ConfigError, MaxExecutionExceeded, PreserveAttempt
+from sqlalchemy_brooq.errors import ConfigError, LeaseLost, MaxExecutionExceeded, PreserveAttempt
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.payload.jsonb import to_jsonb
@@ -61,6 +62,9 @@ __all__ = [
     "register",
     "to_jsonb",
 ]
+
+_CONFIRMATION_TTL: Final = 0.1
+"""Seconds for which `RunningJob.confirm` trusts its last query, so that a large group does not need one per job."""
 
 
 class Topic(NamedTuple):
@@ -138,9 +142,13 @@ class Producer:
         if self._state.is_bound and not isinstance(self._state.database.engine, Engine):
             raise ConfigError(["queue: calls of these tasks are sync, so it needs an Engine, got an AsyncEngine"])
 
-    def enqueue(self, job: Job) -> None:
-        """Insert *job* and commit."""
-        with check_out(self._engine()) as connection:
+    def enqueue(self, job: Job, timeout: SocketTimeout | None = None) -> None:
+        """Insert *job* and commit. *timeout* limits each wait for the server."""
+        with (
+            check_out(self._engine(), timeout) as connection,
+            standard_errors(connection.dialect),
+            abort_after(timeout, connection.connection.driver_connection),
+        ):
             enqueue_and_commit(connection, job)
 
     def add(self, session: Session, job: Job, task_name: str) -> None:
@@ -177,6 +185,7 @@ class RunningJob:
         state = claim_state(claim)
         self._records = cast("Callable[[Claim], AttemptSteps]", state.open_steps)(claim).records
         self._attempt, self._tracker = self._records.attempt, self._records.tracker
+        self._confirmed_until = 0.0
         self.claim = claim
         self.meta = state.read_meta()
         """The job's ``meta`` at the time of the claim."""
@@ -191,6 +200,53 @@ class RunningJob:
     def has_ended(self) -> bool:
         """Whether the worker has abandoned the handler, as after a cancellation. `Claim.check` then raises."""
         return self._attempt.is_abandoned
+
+    def confirm(self) -> None:
+        """Ask the database whether the worker still owns the job. During an outage, wait as long as the lease holds.
+
+        Raises:
+            Interruption: The job has ended or its lease has run out, or the handler was interrupted while it waited.
+        """
+        self._call_if_owned(lambda: None)
+
+    def enqueue(self, producer: Producer, job: Job) -> None:
+        """Like `confirm`, and then commit *job*. Each try has the same ID, so a lost response causes no duplicate."""
+        with limit_connect():
+            self._call_if_owned(partial(producer.enqueue, job, self._limit_wait))
+
+    def _call_if_owned(self, function: Callable[[], None]) -> None:
+        delays = reconnect_delays()
+        while True:
+            try:
+                if not self._is_owned():
+                    break
+                return function()
+            except DBAPIError as error:
+                if not is_transient(error):
+                    raise
+            self._confirmed_until = 0.0
+            self.claim.wait(next(delays))
+        self._tracker.on_lease_lost(self._attempt)
+        raise self.claim.cause or LeaseLost("the attempt has ended")
+
+    def _is_owned(self) -> bool:
+        if self.has_ended:
+            return False
+        if (now := time.monotonic()) >= self._confirmed_until:
+            if not self._records.is_owned():
+                return False
+            self._confirmed_until = now + _CONFIRMATION_TTL
+        return time.monotonic() < self._attempt.lease_end
+
+    @contextmanager
+    def _limit_wait(self, socket: SocketHandle) -> Iterator[None]:
+        """Have the watchdog abort a connection that no longer responds, while the lease leaves time for another try."""
+        lease_left = self._attempt.lease_end - time.monotonic()
+        self._attempt.watch_connection(socket, max_wait=max(lease_left / 4, CONNECT_TIMEOUT))
+        try:
+            yield
+        finally:
+            self._attempt.forget_connection()
 
     def update(self, meta: Mapping[str, Any], *, renew_attempts: bool = False, **columns: Any) -> dict[str, Any]:
         """Add *meta* to the job's ``meta``, set its *columns*, and commit. Return the new ``meta``.

@@ -96,7 +96,7 @@ class Celery(celery.Celery):
     def send_task(self, name: str, *args: Any, **options: Any) -> Any:
         """Call the task *name*, like ``celery.Celery.send_task``. All other ways to call a task use this one."""
         self._routing.check_settings()
-        given = ("countdown", "expires", "argsrepr", "kwargsrepr", "parent_id")
+        given = ("countdown", "expires", "argsrepr", "kwargsrepr", "parent_id", "replaced_task_nesting")
         options[AS_GIVEN] = {key: options.get(key) for key in given}
         return super().send_task(name, *args, **options)
 

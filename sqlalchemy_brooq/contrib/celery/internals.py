@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 from billiard.einfo import ExceptionInfo
@@ -19,11 +20,18 @@ from celery.backends.rpc import RPCBackend
 from celery.beat import BeatLazyFunc, PersistentScheduler, Scheduler
 from celery.exceptions import Reject, TimeLimitExceeded
 from celery.utils.time import rate
+from kombu import serialization
 
 Request = dict[str, Any]
 """The attributes of ``task.request``."""
 
 _forbids_waiting: Final = ContextVar("brooq_celery_forbids_waiting", default=False)
+_canvas_guard: Final = ContextVar[tuple[Request, Callable[[], AbstractContextManager[None]]] | None](
+    "brooq_celery_canvas_guard", default=None
+)
+"""The request and the guard that were passed to `guard_canvas`."""
+_CONTINUED_BY_BACKEND: Final = {"mark_as_done": ("chord",), "mark_as_failure": ("chord", "chain", "errbacks")}
+"""The methods of a result backend that continue a canvas, each with the parts of the request that it acts on."""
 
 
 class AMQP(amqp.AMQP):
@@ -98,6 +106,27 @@ def run_task(task: Any, request: Request) -> Trace:
     has_tracer_failed = traced.runtime == 0.0  # as when the result backend is down
     is_reported = traced.info.state != states.REJECTED and not has_tracer_failed
     return Trace(traced.info.state, traced.info.retval, is_reported)
+
+
+def guard_canvas(task: Any, request: Request, guard: Callable[[], AbstractContextManager[None]]) -> None:
+    """In the current context, have the result backend enter *guard* while it continues the canvas of *request*.
+
+    The backend counts the members of a chord and calls errbacks without sending a message, and Celery has no hook
+    between the end of a task and these calls.
+    """
+    _canvas_guard.set((request, guard))
+    for method, parts in _CONTINUED_BY_BACKEND.items():
+        if any(map(request.get, parts)):
+            vars(task.backend).setdefault(method, partial(_call_guarded, task.backend, method))
+
+
+def _call_guarded(backend: Any, method: str, task_id: str, *args: Any, **options: Any) -> Any:
+    call = partial(getattr(type(backend), method), backend, task_id, *args, **options)
+    request, guard = _canvas_guard.get() or ({}, None)
+    if guard is None or request["id"] != task_id or not any(map(request.get, _CONTINUED_BY_BACKEND[method])):
+        return call()
+    with guard():
+        return call()
 
 
 def forbid_waiting_for_results() -> None:
@@ -244,6 +273,12 @@ def tasks_per_second(task: Any) -> float:
 def evaluate_beat_argument(value: Any) -> Any:
     """Return an argument of a beat entry, which may be computed at each tick."""
     return value() if isinstance(value, BeatLazyFunc) else value
+
+
+def content_type(serializer: str) -> str | None:
+    """Return the content type of the *serializer* with that name, or ``None`` if it is not registered."""
+    found: str | None = serialization.registry.name_to_type.get(serializer)
+    return found
 
 
 def hostname() -> str:

@@ -7,8 +7,10 @@ soft limit is an ordinary exception, after which the task may go on.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from fractions import Fraction
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from celery.exceptions import SoftTimeLimitExceeded
@@ -35,8 +37,36 @@ class HardLimitReached(BaseException):
     """Stops a task at its ``time_limit``. Celery's tracer lets it pass, and so stores no result."""
 
 
+class Stopwatch:
+    """Measures the run time of a task, without the time for which the worker makes it wait for the database."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._paused_for = 0.0
+
+    def call_paused(self, function: Callable[[], None]) -> None:
+        """Call *function*. Its time does not count, and no limit interrupts it."""
+        with self._lock:
+            start = time.monotonic()
+            try:
+                function()
+            finally:
+                self._paused_for += time.monotonic() - start
+
+    def call_after(self, seconds: float, function: Callable[[], None], canceled: threading.Event) -> None:
+        """Block for *seconds* of run time and then call *function*, unless *canceled* is set before."""
+        due_at = time.monotonic() - self._paused_for + seconds
+        while not canceled.wait(seconds):
+            with self._lock:
+                seconds = due_at + self._paused_for - time.monotonic()
+                if seconds <= 0:
+                    function()
+                    return
+
+
 def call_within_limits(
     function: Callable[[], _T],
+    stopwatch: Stopwatch,
     hard: float | None,
     soft: float | None,
     on_hard_limit: Callable[[Callable[[], None]], None],
@@ -63,9 +93,10 @@ def call_within_limits(
 
     timers = []
     if soft:
-        timers.append(threading.Timer(soft, thread.throw, [SoftTimeLimitExceeded()]))
+        warn = partial(thread.throw, SoftTimeLimitExceeded())
+        timers.append(threading.Thread(target=stopwatch.call_after, args=(soft, warn, has_unwound)))
     if hard:
-        timers.append(threading.Timer(hard, kill))
+        timers.append(threading.Thread(target=stopwatch.call_after, args=(hard, kill, has_unwound)))
         _limited_threads.add(thread_id)
     try:
         for timer in timers:
@@ -77,8 +108,6 @@ def call_within_limits(
         thread.discard_pending()
         _limited_threads.discard(thread_id)
         has_unwound.set()
-        for timer in timers:
-            timer.cancel()
         for timer in filter(threading.Thread.is_alive, timers):
             timer.join()  # so that the caller sees the effect of on_hard_limit
         for socket in _take_sockets(thread_id):

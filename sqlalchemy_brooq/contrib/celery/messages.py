@@ -13,11 +13,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Self
 
 from kombu import serialization
+from kombu.utils import json as kombu_json
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.extension import OPAQUE_KEY, to_jsonb
 
+CONTENT_TYPE: Final = "application/json"
+"""The content type of all messages. kombu chooses the decoder by it, so the name of the serializer is not stored."""
 TASK_ID: Final = "celery_task_id"
 """The key in the payload by which ``revoke`` finds a job."""
 STARTED: Final = "celery_started"
@@ -26,7 +29,6 @@ REVOKED: Final = "celery_revoked"
 """The key in ``meta`` that ``revoke`` sets. A running task finishes, but does not start again."""
 _TASK: Final = "celery_task"
 _QUEUE: Final = "celery_queue"
-_CONTENT_TYPE: Final = "application/json"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +46,16 @@ class Message:
     """The arguments that operators see, by name."""
 
     @classmethod
-    def encode(cls, queue: str, body: Any, headers: dict[str, Any], properties: dict[str, Any]) -> Self:
-        """Serialize what Celery would publish, or raise kombu's ``EncodeError``."""
+    def encode(
+        cls, queue: str, body: Any, headers: dict[str, Any], properties: dict[str, Any], serializer: str
+    ) -> Self:
+        """Serialize what Celery would publish, or raise kombu's ``EncodeError``.
+
+        As with a broker, the application's *serializer* sees only the *body*.
+        """
         args, kwargs, canvas = body
-        options = _dumps([headers, properties, canvas])
-        return cls(headers["task"], str(headers["id"]), queue, _dumps([args, kwargs]), options)
+        options = f"[{kombu_json.dumps(headers)}, {kombu_json.dumps(properties)}, {_dumps(canvas, serializer)}]"
+        return cls(headers["task"], str(headers["id"]), queue, _dumps([list(args), kwargs], serializer), options)
 
     @classmethod
     def from_payload(cls, payload: Any) -> Self:
@@ -64,8 +71,11 @@ class Message:
         """
         if self.task.startswith("celery."):  # Celery's own tasks pass on the arguments of others, without names
             return self
-        args, kwargs = json.loads(self.arguments, parse_constant=str, object_hook=_hide_signature)
-        shown = {**_name_positional(task, args, kwargs), **kwargs}
+        match json.loads(self.arguments, parse_constant=str, object_hook=_hide_signature):
+            case [list(args), dict(kwargs)]:
+                shown = {**_name_positional(task, args, kwargs), **kwargs}
+            case _:  # the application's serializer has wrapped them
+                return self
         try:
             to_jsonb(shown, None, "the arguments")
         except brooq.PayloadError:
@@ -80,7 +90,7 @@ class Message:
     def to_request(self, *, redelivered: bool = False) -> internals.Request:
         """Return the request that Celery's worker would build."""
         args, kwargs = _loads(self.arguments)
-        headers, properties, canvas = _loads(self.options)
+        headers, properties, canvas = _load_options(self.options)
         delivery_info = {
             "exchange": "",
             "routing_key": self.queue,
@@ -129,10 +139,19 @@ def _hide_signature(value: dict[str, Any]) -> dict[str, Any]:
     return {"task": value.get("task")} if "subtask_type" in value else value
 
 
-def _dumps(value: Any) -> str:
-    _, _, text = serialization.dumps(value, "json")
+def _dumps(value: Any, serializer: str) -> str:
+    _, _, text = serialization.dumps(value, serializer)
     return text.decode() if isinstance(text, bytes) else str(text)
 
 
 def _loads(text: str) -> Any:
-    return serialization.loads(text, _CONTENT_TYPE, "utf-8", accept=[_CONTENT_TYPE])
+    return serialization.loads(text.encode(), CONTENT_TYPE, "utf-8", accept=[CONTENT_TYPE])
+
+
+def _load_options(text: str) -> tuple[Any, Any, Any]:
+    """Read `Message.options`. Only the last of its three objects is for the application's decoder."""
+    decoder, end = json.JSONDecoder(), 0
+    for _ in range(2):
+        _, end = decoder.raw_decode(text, text.index("{", end))
+    headers, properties = kombu_json.loads(f"{text[:end]}]")
+    return headers, properties, _loads(text[end:].lstrip(", ").removesuffix("]"))

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from sqlalchemy_brooq import ConfigError
 from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq.contrib.celery.messages import CONTENT_TYPE
 
 PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
@@ -113,8 +114,9 @@ class Routing:
     def check_job(self, name: str, options: Mapping[str, Any]) -> None:
         """Raise `ConfigError` if a call of the task *name* with *options* cannot be a job."""
         serializer = options.get("serializer") or self._app.conf.task_serializer
-        if serializer != "json":
-            raise ConfigError([f"serializer: {name} has {serializer!r}; set it, or task_serializer, to 'json'"])
+        if internals.content_type(serializer) != CONTENT_TYPE:
+            fix = f"set it, or task_serializer, to 'json' or to a serializer that is registered as {CONTENT_TYPE}"
+            raise ConfigError([f"serializer: {name} has {serializer!r}; {fix}"])
         self.priority(name, options.get("priority"))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from concurrent.futures import wait
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -27,11 +27,11 @@ from celery.exceptions import (
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, call_within_limits
+from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, Stopwatch, call_within_limits
 from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
 from sqlalchemy_brooq.contrib.celery.process import call_in_new_thread
 from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, limited_topic, queue_topic
-from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Sender
+from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Fence, Sender
 from sqlalchemy_brooq.extension import OPAQUE_KEY, ExitIfForked, RunningJob, ThreadFuture
 
 _MAX_CRASHES: Final = 3
@@ -54,7 +54,7 @@ def handle_message(app: Any, sender: Sender, job: RunningJob) -> None:
     task = app.tasks.get(message.task)
     if job.is_hook:
         for parent in claim.parents():
-            _report(app, sender, partial(_report_end, app, message, parent))
+            _report(app, sender, Fence(job, Stopwatch()), partial(_report_end, app, message, parent))
     elif _NEXT_JOB in job.meta:  # an earlier attempt has run the task, but could not write its outcome
         retry = Message.from_payload(job.meta[_NEXT_JOB])
         request = retry.to_request()
@@ -77,6 +77,7 @@ class Execution:
         self._job = job
         self._claim = job.claim
         self._sender = sender
+        self.fence = Fence(job, Stopwatch())
         self._message = replace(message, options=job.meta.get(OPAQUE_KEY, message.options))
         self._request = self._message.to_request(redelivered=job.claim.requeues > 0)
         self._request["timelimit"] = internals.time_limits(task, self._request)
@@ -101,6 +102,7 @@ class Execution:
             return
         internals.report_received(self._task, self._request)
         self._mark_start(crashes)
+        internals.guard_canvas(self._task, self._request, self._guard_canvas)
         trace = self._trace()
         if self._retry is not None:
             self._store_retry(self._retry, getattr(trace.error, "exc", None) or trace.error)
@@ -113,14 +115,16 @@ class Execution:
             self._end_reported(RuntimeError(f"{problem}, send retries at once, or use app.in_transaction()"))
         self._end_reported(trace.error)
 
-    def is_continuation(self, task_id: str, parent_id: str | None) -> bool:
+    def is_continuation(self, task_id: str, given: dict[str, Any]) -> bool:
         """Return whether Celery itself makes the call *task_id*, to continue the canvas of this task.
 
-        Celery passes *parent_id* for a link or the next part of a chain. The body of a chord, and a task that replaces
-        this one, have an ID that this task's message contains. Celery's own tasks only make such calls.
+        *given* has the options of the call. Celery passes ``parent_id`` for a link or the next part of a chain, and
+        ``replaced_task_nesting`` for the tasks that replace this one. The other parts of the canvas have an ID that
+        this task's message contains. Celery's own tasks only make such calls.
         """
         is_builtin = self._task.name.startswith("celery.")
-        return is_builtin or parent_id == self._request["id"] or json.dumps(str(task_id)) in self._message.options
+        is_marked = given.get("parent_id") == self._request["id"] or bool(given.get("replaced_task_nesting"))
+        return is_builtin or is_marked or json.dumps(str(task_id)) in self._message.options
 
     def is_retry(self, headers: dict[str, Any]) -> bool:
         """Return whether a message with *headers* is the first retry that this attempt asks for."""
@@ -132,8 +136,6 @@ class Execution:
 
         It is stored after the task has ended, when no time limit can interrupt a statement on the worker's connection.
         """
-        if self._job.has_ended:
-            self._claim.check()  # the job has ended, and Celery must not store the state RETRY
         if call and not self._message.shown:  # Celery does not pass argsrepr on to a retry
             call = call._replace(message=replace(call.message, shown={}))
         self._has_retried, self._retry = True, call
@@ -186,6 +188,10 @@ class Execution:
         # Set on_failure again: a replay copies it from its original, where `_end_reported` may have removed it.
         self._job.update({STARTED: True, **counters}, on_failure=queue_topic(self._message.queue))
 
+    def _guard_canvas(self) -> AbstractContextManager[None]:
+        self.fence.check()
+        return self._sender.continuing(self.fence)
+
     def _trace(self) -> internals.Trace:
         """Run the task through Celery's tracer within its time limits, and return how it has ended.
 
@@ -195,7 +201,9 @@ class Execution:
         run_task = partial(internals.run_task, self._task, self._request)
         try:
             with ExitIfForked():
-                return call_within_limits(run_task, hard, soft, partial(self._kill, TimeLimitExceeded(hard)))
+                return call_within_limits(
+                    run_task, self.fence.stopwatch, hard, soft, partial(self._kill, TimeLimitExceeded(hard))
+                )
         except SoftTimeLimitExceeded as just_outside_the_task:
             self._has_retried, self._retry = False, None
             return internals.Trace(states.FAILURE, just_outside_the_task, is_reported=False)
@@ -229,7 +237,7 @@ class Execution:
         try:
             if not _has_state(self._task, self._message, states.SUCCESS):
                 report = partial(internals.report_failure, self._task, self._request, error)
-                _report(self._task.app, self._sender, report)
+                _report(self._task.app, self._sender, self.fence, report)
         except Exception:  # noqa: BLE001 - from the result backend, an errback or a hook
             self._job.fail(error)
         self._end_reported(error)
@@ -241,9 +249,9 @@ class Execution:
         self._job.fail(_without_arguments(error))
 
 
-def _report(app: Any, sender: Sender, function: Callable[[], None]) -> None:
+def _report(app: Any, sender: Sender, fence: Fence, function: Callable[[], None]) -> None:
     """Call *function*, which reports the end of a task to Celery, outside any task's thread and session."""
-    with sender.sending_to(Destination(ignores_sessions=True)):
+    with sender.sending_to(Destination(fence=fence, ignores_sessions=True)):
         call_in_new_thread(app, function)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, scoped_session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import extension
 from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq.contrib.celery.limits import Stopwatch
 from sqlalchemy_brooq.contrib.celery.messages import Message
 from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_topic
 
@@ -54,13 +55,34 @@ class Call(NamedTuple):
         return brooq.Job(self.topic, payload, priority=self.priority, expires=self.expires, on_failure=hook, **start)
 
 
+class Fence(NamedTuple):
+    """Lets Celery continue a canvas only while the worker owns the running `job`.
+
+    Both methods wait through an outage of the database, which does not count towards the task's time limits. They raise
+    an `Interruption` once the job has ended or its lease has run out, and Celery's tracer then stores no result.
+    """
+
+    job: extension.RunningJob
+    stopwatch: Stopwatch
+
+    def check(self) -> None:
+        """Return once the database has confirmed that the worker owns the job."""
+        self.stopwatch.call_paused(self.job.confirm)
+
+    def enqueue(self, producer: extension.Producer, job: brooq.Job) -> None:
+        """Insert *job* and commit."""
+        self.stopwatch.call_paused(partial(self.job.enqueue, producer, job))
+
+
 class RunningTask(Protocol):
     """The task that runs in the current context."""
+
+    fence: Fence
 
     def is_retry(self, headers: dict[str, Any]) -> bool:
         """Return whether a message with *headers* is a retry of this task."""
 
-    def is_continuation(self, task_id: str, parent_id: str | None) -> bool:
+    def is_continuation(self, task_id: str, given: dict[str, Any]) -> bool:
         """Return whether Celery itself makes the call *task_id*, to continue the canvas of this task."""
 
     def retry(self, call: Call | None) -> None:
@@ -77,6 +99,8 @@ class Destination:
     session: Session | None = None
     chain: Callable[[brooq.Job], None] | None = None
     task: RunningTask | None = None
+    fence: Fence | None = None
+    """Set if the calls continue a canvas, as opposed to the calls that a task makes itself."""
     ignores_sessions: bool = False
     """Whether ``in_transaction`` has no effect, because the calls come from beat or from reporting a failure.
 
@@ -101,7 +125,7 @@ class Sender:
         finally:
             self._destination.reset(token)
             # An asyncio task that was started in the block still sees this destination, and must no longer use it.
-            destination.session = destination.chain = destination.task = None
+            destination.session = destination.chain = destination.task = destination.fence = None
 
     @contextmanager
     def in_transaction(self, session: AnySession) -> Iterator[None]:
@@ -111,6 +135,11 @@ class Sender:
         with self.sending_to(replace(outer, session=joined)):
             yield
 
+    def continuing(self, fence: Fence) -> AbstractContextManager[None]:
+        """Return a context manager in which all calls continue the canvas of the running task."""
+        outer = self._destination.get() or Destination()
+        return self.sending_to(replace(outer, session=None, fence=fence))
+
     def send(self, outgoing: internals.Outgoing) -> None:
         """Send a message as a job or to the broker, or raise `ConfigError`."""
         name, headers, queue = outgoing.name, outgoing.headers, queue_of(outgoing.options)
@@ -119,8 +148,12 @@ class Sender:
         running = destination.task
         # A retry never joins the session, which the exception of retry() would roll back.
         retried = running if running and running.is_retry(headers) else None
-        if running and running.is_continuation(headers["id"], given.get("parent_id")):
-            destination = Destination()  # the task has returned, so its session will not commit again
+        # Nothing tells whose chord this task polls. It is sent before the header, so it would meet an outage first.
+        may_continue = name == "celery.chord_unlock" and not destination.session
+        if running and (retried or may_continue or running.is_continuation(headers["id"], given)):
+            destination = Destination(fence=running.fence)  # the task has ended, so its session will not commit again
+        if destination.fence:
+            destination.fence.check()
         if queue in self.routing.queues and self.routing.is_default_of_broker(outgoing.options.get("priority")):
             outgoing.options["priority"] = None
         if self.routing.becomes_job(name, outgoing.options):
@@ -149,7 +182,7 @@ class Sender:
         properties = {name: value for name, value in options.items() if name not in _BROKER_OPTIONS}
         task = self.routing.find_task(headers["task"])
         headers = {**headers, "timelimit": _limits_of_call(task, headers["timelimit"])}
-        message = Message.encode(queue, body, headers, properties)
+        message = Message.encode(queue, body, headers, properties, options["serializer"])
         if given.get("argsrepr") is None and given.get("kwargsrepr") is None:  # Celery's way to hide arguments
             message = message.with_shown_arguments(task)
         deliver(self.to_call(message, headers, properties, given))
@@ -171,11 +204,14 @@ class Sender:
         elif destination.chain:
             destination.chain(job)
         else:
-            self._commit(job)
+            self._commit(job, destination.fence)
 
-    def _commit(self, job: brooq.Job) -> None:
+    def _commit(self, job: brooq.Job, fence: Fence | None) -> None:
         try:
-            self._producer.enqueue(job)
+            if fence:
+                fence.enqueue(self._producer, job)
+            else:
+                self._producer.enqueue(job)
         except (OperationalError, InternalError) as error:  # the second comes from a read-only former primary
             # Callers catch this class for an outage of the broker. The text of the cause would quote the arguments.
             raise kombu.exceptions.OperationalError(extension.format_error(error)) from None

@@ -160,6 +160,10 @@ class StepRecords:
         time_left: timedelta = wait.time_left
         return time_left
 
+    def is_owned(self) -> bool:
+        """Return whether the claim still owns its job. Unlike the other methods, this does not retry."""
+        return any(self._store.still_owned([self._claim]))
+
     def update_job(self, meta: Mapping[str, Any], **columns: Any) -> Any:
         """Add the keys of *meta* to the job's ``meta``, and set its *columns*, for an extension.
 
