@@ -44,6 +44,7 @@ from sqlalchemy_brooq.util.signatures import qualified_name
 from sqlalchemy_brooq.worker.execution.attempt import InterruptibleThread
 from sqlalchemy_brooq.worker.execution.eventloop import ThreadFuture
 from sqlalchemy_brooq.worker.execution.retry import ExactOutcome
+from sqlalchemy_brooq.worker.execution.stacks import as_traceback
 from sqlalchemy_brooq.worker.execution.steps import AttemptSteps
 from sqlalchemy_brooq.worker.execution.threads import DaemonThreadPool, prepared_threads
 
@@ -186,6 +187,7 @@ class RunningJob:
         self._records = cast("Callable[[Claim], AttemptSteps]", state.open_steps)(claim).records
         self._attempt, self._tracker = self._records.attempt, self._records.tracker
         self._confirmed_until = 0.0
+        self._stack: str | None = None
         self.claim = claim
         self.meta = state.read_meta()
         """The job's ``meta`` at the time of the claim."""
@@ -193,7 +195,7 @@ class RunningJob:
         """Whether this is the ``on_failure`` job of another job."""
         self.expires_at = None if state.expires_at is None else datetime.fromtimestamp(state.expires_at, UTC)
         self.max_requeues = self._attempt.handler.options.max_requeues
-        self.owns_process = self._tracker.recycling is not None
+        self.owns_process = self._tracker.retirement is not None
         """Whether ``brooq-worker run`` has started the process, as opposed to an application with a worker in it."""
 
     @property
@@ -278,17 +280,17 @@ class RunningJob:
 
     def abandon(self, error: BaseException) -> None:
         """Make the job ``dead`` with *error* now, without waiting for the handler. Any thread may call this."""
+        trace = as_traceback(self._stack, error) if self._stack else None
         if self._attempt.abandon(MaxExecutionExceeded(str(error))):
-            self._tracker.settle(self._attempt, _dead(error))
+            self._tracker.settle(self._attempt, replace(_dead(error), traceback=trace))
 
-    def discard_thread(self) -> None:
-        """Run no further job in the handler's thread. Any thread may call this.
+    def mark_stuck(self, error: BaseException) -> None:
+        """Run no further job in the handler's thread because of *error*. Any thread may call this.
 
-        If the worker `owns_process`, it starts no further job at all, and exits when its other jobs have ended.
+        If the worker `owns_process`, the process retires. `abandon` stores the stack that the handler has now.
         """
-        self._attempt.discards_thread = True
-        if self._tracker.recycling is not None:
-            self._tracker.recycling.set()
+        self._stack = self._attempt.stack()
+        self._tracker.mark_stuck(self._attempt, format_error(error))
 
 
 def _dead(error: BaseException) -> Outcome:

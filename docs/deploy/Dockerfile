@@ -8,7 +8,7 @@ ENV PYTHONUNBUFFERED=1 \
     UV_PYTHON_DOWNLOADS=never \
     PATH=/srv/shop/.venv/bin:$PATH
 
-# An init process passes on signals from the first moment, and reaps the orphaned subprocesses of tasks.
+# An init process passes on signals from the first moment, before the supervisor has started.
 RUN apt-get update && apt-get install -y --no-install-recommends tini && rm -rf /var/lib/apt/lists/*
 RUN pip install --no-cache-dir uv
 WORKDIR /srv/shop

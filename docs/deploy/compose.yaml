@@ -39,8 +39,6 @@ services:
     restart: unless-stopped
     # QUEUE_SHUTDOWN_GRACE plus 15 seconds. The default of 10 is too short.
     stop_grace_period: 45s
-    # Cleans up after subprocesses that your tasks leave behind.
-    init: true
     # This runs inside the container, so port 8090 is not published and cannot collide with a port of the host.
     healthcheck:
       test: [CMD, python, -c, "from urllib.request import urlopen; urlopen('http://127.0.0.1:8090/healthz', timeout=4)"]

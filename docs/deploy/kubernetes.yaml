@@ -105,7 +105,7 @@ spec:
               port: service
             periodSeconds: 5
             timeoutSeconds: 4
-          # This responds as long as the process runs, also while the database is down.
+          # This responds as long as the supervisor runs, which replaces crashed processes.
           livenessProbe:
             httpGet:
               path: /metrics
@@ -119,7 +119,7 @@ spec:
               cpu: 250m
               memory: 256Mi
             limits:
-              memory: 512Mi
+              memory: 512Mi # two processes run during a replacement
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

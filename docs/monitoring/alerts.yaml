@@ -83,7 +83,15 @@ groups:
           severity: warning
         annotations:
           summary: 'Handlers of {{ $labels.topic }} ignore their interruption.'
-          description: Each of them occupies a slot until it ends. Add timeouts to the calls in the handler.
+          description: Each of them occupies a slot until it ends or its process is replaced. Add timeouts to the calls in the handler.
+
+      - alert: BrooqProcessesCrash
+        expr: increase(brooq_process_restarts_total[15m]) > 2.5
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The processes of worker {{ $labels.instance }} keep crashing.'
+          description: The supervisor replaces them, so the container does not restart. The worker's log has the cause.
 
       - alert: BrooqSlotsFull
         expr: sum by (queue) (brooq_worker_busy) / sum by (queue) (brooq_workers) > 0.95

@@ -22,7 +22,7 @@ __all__ = ["execute", "main"]
 
 class _Group(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[IS_PROGRAM] = args == sys.argv[-len(args) :]
+        ctx.meta[IS_PROGRAM] = args == sys.orig_argv[-len(args) :]
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

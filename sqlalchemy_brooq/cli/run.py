@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import json
 import os
@@ -9,6 +10,7 @@ import re
 import signal
 import socket
 import sys
+import sysconfig
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -41,7 +43,7 @@ from sqlalchemy_brooq.cli.options import (
     setting_options,
     targets_argument,
 )
-from sqlalchemy_brooq.cli.supervisor.child import SupervisedWorker
+from sqlalchemy_brooq.cli.supervisor.child import STDERR, SupervisedWorker
 from sqlalchemy_brooq.cli.supervisor.process import SUPERVISOR_VARIABLE
 from sqlalchemy_brooq.config import SETTINGS, Config, find_origins
 from sqlalchemy_brooq.config.fields import NEVER
@@ -54,6 +56,7 @@ from sqlalchemy_brooq.util import describe_topics, pluralize, suggest
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
+from sqlalchemy_brooq.worker.execution.retirement import Retirement
 from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -98,7 +101,7 @@ class _RunCommand(click.Command):
 @click.option("--exclude-topic", "exclude", metavar="GLOB", multiple=True, help="Skip matching topics. Repeatable.")
 @click.option("--burst", is_flag=True, help="Exit when no job is ready or running.")
 @click.option("--reload", is_flag=True, help="Restart when code in --app-dir changes.")
-@click.option("--processes", metavar="N", type=click.IntRange(min=1), help="Number of supervised worker processes.")
+@click.option("--processes", metavar="N", type=click.IntRange(min=0), help="Number of worker processes; default 1.")
 @click.option("--max-jobs", metavar="N", type=click.IntRange(min=1), help="Replace a process after this many jobs.")
 @click.option("--max-memory", type=Parsed("size", _parse_size), help="Replace a process above this, such as 500MB.")
 @setting_options
@@ -127,31 +130,34 @@ def run_command(
     precedence. Per-handler options are not overridden.
 
     On the first signal, the worker stops claiming jobs and gives running handlers --shutdown-grace to finish. A second
-    signal, at least a second later, ends the grace period. Exits with code 1 if a handler did not stop, an outcome
-    could not be written, or hung handlers occupied all slots.
+    signal, at least a second later, ends the grace period.
 
-    --processes, --max-jobs, --max-memory and --reload start a supervisor. It forwards signals, restarts processes that
-    exit, and kills those whose handlers do not stop. SIGHUP triggers a rolling restart.
+    A supervisor replaces a process that crashes or has a stuck handler. SIGHUP triggers a rolling restart. For a
+    debugger or profiler, --processes 0 runs the worker without a supervisor.
     """
     if burst and reload:
         raise UsageError("--burst cannot be combined with --reload")
     supervised = None
+    is_program = bool(click.get_current_context().meta.get(IS_PROGRAM))
     flags = {"--processes": processes, "--max-jobs": max_jobs, "--max-memory": max_memory, "--reload": reload}
     if link := os.environ.pop(SUPERVISOR_VARIABLE, None):  # the subprocesses of handlers must not inherit it
         supervised = SupervisedWorker(*map(int, link.split(":")))
-    elif flag := next(filter(flags.get, flags), None):
+    elif _needs_supervisor(flags, is_program=is_program):
         watch = str(app_dir) if reload else None
         logs = {"log_level": log_level, "log_format": log_format}
-        _exec_supervisor(flag, processes=processes or 1, watch=watch, burst=burst, **logs)
+        _exec_supervisor(processes=processes or 1, watch=watch, burst=burst, **logs)
 
+    owns_process = is_program or supervised is not None
+    if owns_process and not faulthandler.is_enabled():
+        faulthandler.enable(STDERR)  # a segmentation fault prints the Python stacks
     with supervised.loading() if supervised else nullcontext():
         group = _load_application(targets, app_dir, log_level, log_format, settings)
     selection = _select_topics(group, pools, include, exclude)
     problems: list[str] = []
     options = replace(selection, burst=burst, on_burst_error=problems.append, max_jobs=max_jobs, max_memory=max_memory)
-    if click.get_current_context().meta.get(IS_PROGRAM):
-        has_extension = any(queue.registry.extensions for queue in group.queues)
-        options = replace(options, exit_timer=ExitTimer(), is_recyclable=has_extension)
+    if owns_process:
+        retirement = Retirement(supervised.request_replacement if supervised else None)
+        options = replace(options, exit_timer=ExitTimer(), retirement=retirement)
 
     # The loaded modules live until exit. Scanning them in every collection would cost more than short jobs do.
     gc.collect()
@@ -163,8 +169,8 @@ def run_command(
         if failure := group.lifespans.failure:  # its traceback is in the log
             raise CommandError(failure) from None
         raise
-    if options.recycling.is_set() and not supervised:
-        problems.append("a task has left this process unsafe for other jobs: use --processes to have it replaced")
+    if options.is_retiring and not supervised:
+        problems.append("a task has left this process unsafe for other jobs: remove --processes 0 to have it replaced")
     if problems or not report.clean:
         raise CommandError(*problems, *_shutdown_problems(report))
 
@@ -229,20 +235,47 @@ def _excluded_topics(topics: frozenset[str], include: Sequence[str], exclude: Se
     return topics - served
 
 
-def _exec_supervisor(flag: str, **arguments: object) -> NoReturn:
-    """Replace this process, keeping its ID, with a supervisor that runs the current command line for each worker."""
+def _needs_supervisor(flags: Mapping[str, int | None], *, is_program: bool) -> bool:
+    """Return whether to start a supervisor. Raise `UsageError` if one of the *flags* needs it, but it cannot run."""
+    processes = flags["--processes"]
+    flag = next(filter(flags.get, flags), None)
+    if flag is None:
+        return processes is None and IS_POSIX and is_program
+    if processes == 0:
+        raise UsageError(f"{flag} needs a supervisor: remove --processes 0")
     if not IS_POSIX:
         raise UsageError(f"{flag} needs a POSIX system: on Windows, start several workers without it, or use WSL")
     if not any(argument.startswith(flag) for argument in sys.argv):
         raise UsageError(f"{flag} works only on the command line, not when the command is called from Python")
+    return True
+
+
+def _exec_supervisor(**arguments: object) -> NoReturn:
+    """Replace this process, keeping its ID, with a supervisor that runs the current command line for each worker."""
     if arguments["watch"]:
         with requires_extra("reload"):
             import_module("watchfiles")
     arguments["command"] = [sys.executable, *sys.orig_argv[1:]]
+    arguments["python_path"] = _path_with_sitecustomize()
     script = Path(__file__).parent / "supervisor" / "__main__.py"
     # As PID 1, the supervisor would lose a signal that arrives before it has installed its handlers.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
     os.execv(sys.executable, [sys.executable, "-P", str(script), json.dumps(arguments)])  # noqa: S606
+
+
+def _path_with_sitecustomize() -> str | None:
+    """Return the ``PYTHONPATH`` with which workers load this process's ``sitecustomize``; ``None`` if they do anyway.
+
+    Some wrappers, such as ``opentelemetry-instrument`` 0.59, remove their directory from the variable once loaded.
+    """
+    file = getattr(sys.modules.get("sitecustomize"), "__file__", None)
+    if file is None:
+        return None
+    directory = str(Path(file).parent).removesuffix("/sitecustomize")  # it may be a package
+    paths = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
+    if directory in paths or directory in sysconfig.get_paths().values():
+        return None
+    return os.pathsep.join([directory, *paths])
 
 
 def _run_standalone(group: QueueGroup, options: RunOptions) -> StopReport:

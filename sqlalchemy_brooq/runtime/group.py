@@ -24,7 +24,7 @@ from sqlalchemy_brooq.util.compat import run_exit_functions
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, ThreadFuture, running_loop
-from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions, StopReason
+from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
 T = TypeVar("T")
@@ -89,7 +89,7 @@ class QueueGroup:
                     self.lifespans.loop.start()
                 checks = {queue: ThreadFuture(partial(self._check, queue, options), "connect") for queue in self.queues}
                 _wait_for_checks(checks.values(), signals)
-                while not signals.count and self._all_running() and not (hung := self._hung_slots()):
+                while not signals.count and self._all_running() and not (hung := self._hung_slots(options)):
                     self._start(_pop_passed(checks), options, signals)
                     if ready is not None:
                         ready()
@@ -133,8 +133,10 @@ class QueueGroup:
         """Return false if the application has stopped a queue."""
         return all(queue.health() for queue in self.workers)
 
-    def _hung_slots(self) -> int:
+    def _hung_slots(self, options: RunOptions) -> int:
         """If hung handlers occupy all slots of a queue, return its number of slots, otherwise 0."""
+        if options.is_retiring:  # it exits anyway, and stopping now would cut the jobs of its other queues short
+            return 0
         for queue, worker in self.workers.items():
             if worker.is_hung() and (health := queue.health()):
                 if self._has_several and not all(service.healthy for service in health.loops):
@@ -144,11 +146,11 @@ class QueueGroup:
                 return health.slots
         return 0
 
-    def _on_drained(self, queue: QueueState, options: RunOptions, signals: StopSignals, reason: StopReason) -> None:
+    def _on_drained(self, queue: QueueState, options: RunOptions, signals: StopSignals) -> None:
         self._drained.add(queue)
-        # A burst waits for a database that is down. Recycling must not, because no queue takes jobs meanwhile.
-        if all(other in self._drained or (reason == "recycled" and _is_down(other)) for other in self.queues):
-            options.on_drained("recycled" if options.recycling.is_set() else reason)
+        # A burst waits for a database that is down. A retiring process must not, because no queue takes jobs meanwhile.
+        if all(other in self._drained or (options.is_retiring and _is_down(other)) for other in self.queues):
+            options.on_drained()
             signals.stop()
 
     def _stop(self, signals: StopSignals, exit_timer: ExitTimer | None) -> list[StopReport]:

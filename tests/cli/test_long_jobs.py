@@ -127,10 +127,10 @@ def assert_released(engine: Engine, before: Any) -> None:
     [
         ((*COMMAND, "run", "shop:queue"), "lifespan"),
         ((*COMMAND, "run", "shop:queue"), "thread"),
-        ((*COMMAND, "run", "shop:queue", "--processes", "1"), "atexit"),
+        ((*COMMAND, "run", "shop:queue", "--processes", "0"), "atexit"),
         ((COMMAND[0], "-m", "flask", "--app", "shop", "brooq", "run"), "atexit"),
     ],
-    ids=["lifespan", "thread", "supervised", "flask"],
+    ids=["lifespan", "thread", "unsupervised", "flask"],
 )
 def test_abandoned_job_keeps_its_place(tmp_path: Path, engine: Engine, command: tuple[str, ...], hang: str) -> None:
     (job_id,) = add_jobs(engine, Job("report"))
@@ -168,13 +168,14 @@ def test_abandoned_jobs_keep_their_limits_until_the_cleanup_ends(tmp_path: Path,
     assert "Error: 3 handlers did not stop" in worker.err
 
 
-def test_jobs_are_released_before_a_hard_time_limit_kills_the_process(tmp_path: Path, engine: Engine) -> None:
-    before = job_row(engine, add_jobs(engine, Job("report"), Job("overrun"))[0])
-    with start(tmp_path, engine, "shop:queue", "--processes=1", HANG="lifespan") as worker:
+def test_failure_of_a_stuck_handler_is_written_although_the_cleanup_hangs(tmp_path: Path, engine: Engine) -> None:
+    (job_id,) = add_jobs(engine, Job("overrun"))
+    with start(tmp_path, engine, "shop:queue", HANG="lifespan") as worker:
         eventually(lambda: "cleaning up lifespan" in worker.out)
-        worker.end(timeout=WAIT_TIMEOUT)
+        assert job_row(engine, job_id)["state"] == "processing"
+        eventually(lambda: "after retiring" in worker.err)
 
-    assert_released(engine, before)
+    assert "max_execution_timeout" in job_row(engine, job_id)["last_error"]
 
 
 def test_process_ends_while_an_exit_function_holds_the_gil(tmp_path: Path, engine: Engine) -> None:

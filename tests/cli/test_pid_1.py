@@ -25,7 +25,7 @@ APPLICATION: Final = "import time; print('loading', flush=True); time.sleep(600)
     [
         ("run", signal.SIGTERM),
         ("run", signal.SIGINT),
-        ("run --processes=1", signal.SIGTERM),
+        ("run --processes=0", signal.SIGTERM),
         ("web", signal.SIGTERM),
     ],
 )

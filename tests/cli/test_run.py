@@ -50,7 +50,7 @@ queue.register("t", print, brooq.HandlerOptions(max_execution_timeout="3m"))
 
 
 def test_worker_runs_job_and_stops_on_sigterm(shop: Path, engine: Engine) -> None:
-    with RunningWorker("shop:queue", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
+    with RunningWorker("shop:queue", "--processes=0", cwd=shop, SHOP_URL=render_url(engine.url)) as worker:
         banner = worker.announcement()
         job_id = insert_job(engine, "email.send", '{"to": "ada"}')
 

@@ -94,7 +94,7 @@ def test_second_signal_stops_all_queues(engine: Engine, tenant: Engine, tmp_path
         assert "2 handlers did not stop" in worker.err
 
 
-def test_recycling_waits_for_jobs_but_not_for_databases(engine: Engine, tenant: Engine, tmp_path: Path) -> None:
+def test_retiring_waits_for_jobs_but_not_for_databases(engine: Engine, tenant: Engine, tmp_path: Path) -> None:
     (nap,) = add_jobs(tenant, Job("nap"))
     with RunningWorker("shop:down", "shop:rejected", "shop:both", "--max-jobs=2", cwd=tmp_path) as worker:
         eventually((tmp_path / str(nap)).exists)

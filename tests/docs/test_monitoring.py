@@ -10,6 +10,7 @@ import pytest
 import yaml
 from prometheus_client import CollectorRegistry
 
+from sqlalchemy_brooq.cli.supervisor.monitoring import restarts_metric
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
 from tests.support.processes import ROOT
 
@@ -50,7 +51,8 @@ def labels_of_samples() -> dict[str, set[str]]:
     metrics.samples.put(SampleKind.ACTIVE_COUNTS, Sample("db", {("t", "pending"): 1}))
     metrics.samples.put(SampleKind.SCHEDULE_DELAYS, Sample("db", {("t",): 1}))
     metrics.samples.put(SampleKind.READY_AGES, Sample("db", {("t",): 1}))
-    return {sample.name: set(sample.labels) for family in registry.collect() for sample in family.samples}
+    families = [*registry.collect(), restarts_metric([])]
+    return {sample.name: set(sample.labels) for family in families for sample in family.samples}
 
 
 @pytest.mark.parametrize("expression", expressions().values(), ids=expressions())

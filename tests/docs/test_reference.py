@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import migrations, testing, tracing
 from sqlalchemy_brooq.cli import main
+from sqlalchemy_brooq.cli.supervisor.monitoring import restarts_metric
 from sqlalchemy_brooq.config import SETTINGS
 from sqlalchemy_brooq.config.fields import Setting
 from sqlalchemy_brooq.config.options import OPTIONS
@@ -94,6 +95,7 @@ def test_metrics_table() -> None:
     registry = CollectorRegistry()
     Metrics(registry)
     labels = {
+        "brooq_process_restarts": (),
         "brooq_jobs": ("topic", "state"),
         "brooq_ready_oldest_age_seconds": ("topic",),
         "brooq_schedule_lateness_seconds": ("topic",),
@@ -107,7 +109,7 @@ def test_metrics_table() -> None:
             family.type,
             ", ".join(f"`{label}`" for label in labels[family.name]),
         )
-        for family in registry.collect()
+        for family in [*registry.collect(), restarts_metric([])]
     }
 
 

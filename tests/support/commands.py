@@ -18,7 +18,6 @@ import sys
 import termios
 import urllib.request
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from importlib.metadata import entry_points
 from inspect import signature
@@ -31,7 +30,7 @@ from click.testing import CliRunner
 from sqlalchemy import URL
 
 from sqlalchemy_brooq.cli import main
-from tests.support.processes import ROOT
+from tests.support.processes import ROOT, kill_with_workers
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
 COMMAND: Final = (sys.executable, "-m", "sqlalchemy_brooq")
@@ -163,9 +162,7 @@ class Terminal:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(ProcessLookupError):
-            self.process.kill()
-        self.process.wait()
+        kill_with_workers(self.process)
         os.close(self._terminal)
 
     def wait_for(self, part: str) -> None:
@@ -220,9 +217,7 @@ class RunningWorker:
         return self
 
     def __exit__(self, *_: object) -> None:
-        with suppress(ProcessLookupError):
-            self.process.kill()
-        self.process.wait()
+        kill_with_workers(self.process)
         show_log(self._out)
         show_log(self._err)
 
@@ -250,6 +245,10 @@ class RunningWorker:
     def url(self, path: str) -> str:
         """Return the URL of *path* on the health server."""
         return self.announcement().rpartition(" ")[2].removesuffix("/healthz") + path
+
+    def kill(self) -> None:
+        """Crash the worker: send SIGKILL to the command, and to the processes that run its jobs."""
+        kill_with_workers(self.process)
 
     def end(self, *signals: int, timeout: float = 10.0) -> int:
         """Send *signals*, wait for the command to exit, and return the exit code."""

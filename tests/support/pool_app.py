@@ -14,7 +14,7 @@ from tests.support.queues import add_jobs
 from tests.support.waiting import eventually, job_row
 
 APP = """
-import asyncio, ctypes, os, pathlib, subprocess, time
+import asyncio, contextlib, ctypes, os, pathlib, resource, subprocess, time
 import sqlalchemy as sa
 import sqlalchemy_brooq as brooq
 
@@ -52,6 +52,26 @@ def overrun():
 @queue.task(attempt_timeout="100ms", max_execution_timeout="100ms", max_attempts=1)
 async def cancelable():
     await asyncio.sleep(600)
+
+queue.task("late", attempt_timeout="1s", max_execution_timeout="1s", backoff=["1ms"])(lambda name: wait(name))
+
+@queue.task(attempt_timeout="100ms", max_execution_timeout="100ms", max_attempts=1)
+async def stubborn(blocks):
+    while not blocks:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.sleep(600)
+    time.sleep(600)
+
+@queue.task
+def two_steps():
+    claim = brooq.current_claim()
+    return claim.step("first", lambda: wait("first")), claim.step("second", work)
+
+@queue.task
+def segfault():
+    if brooq.current_claim().attempt == 1:
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        ctypes.string_at(0)
 
 @queue.task(max_requeues=1)
 def freeze():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pwd
 import shutil
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -12,6 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import psutil
 import psycopg
 import pytest
 from sqlalchemy import URL
@@ -32,6 +34,21 @@ def is_alive(pid: int) -> bool:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except (FileNotFoundError, ProcessLookupError):
         return False
+
+
+def kill_with_workers(command: subprocess.Popen[Any]) -> None:
+    """Send SIGKILL to *command* and to the workers that it supervises, which would otherwise stop gracefully."""
+    if command.poll() is not None:
+        return
+    with suppress(psutil.NoSuchProcess):
+        supervisor = psutil.Process(command.pid)
+        supervisor.suspend()  # so that it starts no replacement
+        for child in supervisor.children():
+            with suppress(psutil.NoSuchProcess, psutil.AccessDenied, ProcessLookupError):
+                if "BROOQ_SUPERVISOR" in child.environ():
+                    os.killpg(child.pid, signal.SIGKILL)
+    command.kill()
+    command.wait()
 
 
 def as_nobody() -> dict[str, Any]:

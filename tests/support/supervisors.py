@@ -24,15 +24,14 @@ import json, os, signal, socket, sys, time
 
 _, fd = os.environ["BROOQ_SUPERVISOR"].split(":")
 channel = socket.socket(fileno=int(fd))
-lines = channel.makefile("rw")
+lines = channel.makefile()
 
 def record(event, pid):
     with open("events", "a") as file:
         file.write(f"{event} {pid}\\n")
 
 def send(message_type, **fields):
-    lines.write(json.dumps({"type": message_type, **fields}) + "\\n")
-    lines.flush()
+    channel.sendall(json.dumps({"type": message_type, **fields}).encode() + b"\\n")
 
 def settings(listen=None, grace=0.0):
     send("settings", listen=listen, token=None, grace=grace)
@@ -43,8 +42,7 @@ def ready():
     send("ready", topics=["t"], slots=1)
 
 def serve(healthy=True):
-    for line in lines:
-        name = json.loads(line)["name"]
+    for name in (message["name"] for message in map(json.loads, lines) if message["type"] == "request"):
         send("response", name=name, value={"healthy": healthy, "slots": 1, "leases": 2} if name == "health" else [])
 
 def run(**options):

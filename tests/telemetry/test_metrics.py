@@ -124,8 +124,12 @@ def test_multiprocess_mode_sums_counters_but_not_samples(
     }
 
     with (
-        RunningWorker("shop:queue", cwd=directories[0], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as one,
-        RunningWorker("shop:queue", cwd=directories[1], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared) as two,
+        RunningWorker(
+            "shop:queue", "--processes=0", cwd=directories[0], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared
+        ) as one,
+        RunningWorker(
+            "shop:queue", "--processes=0", cwd=directories[1], SHOP_URL=url, PROMETHEUS_MULTIPROC_DIR=shared
+        ) as two,
     ):
         eventually(lambda: count_by_state(engine) == {"done": 20, "pending": 3})
         for worker in (one, two):

@@ -1,4 +1,4 @@
-"""The supervisor behind ``run --processes``, ``--reload`` and ``dev``, which starts worker processes and restarts them.
+"""The supervisor behind ``run`` and ``dev``, which starts worker processes and restarts them.
 
 The supervisor spawns each worker as a new command instead of forking, so no engine, thread or lock is shared. It never
 loads the application, and learns the settings it needs from its first worker.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-import logging
+import faulthandler
 import os
 import signal
 import socket
@@ -18,14 +18,17 @@ from typing import Any, Final
 from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.cli.errors import ApplicationError
-from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Channel
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, STACKS_SIGNAL, Channel
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch, find_exception
 from sqlalchemy_brooq.runtime.group import QueueGroup
 from sqlalchemy_brooq.runtime.signals import StopSignals
-from sqlalchemy_brooq.worker.services.autostop import ProcessKiller, RunOptions
+from sqlalchemy_brooq.util.log import LogEvent, log
+from sqlalchemy_brooq.worker.execution.retirement import Cause
+from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
-log = logging.getLogger("sqlalchemy_brooq.worker")
+STDERR: Final = 2
+"""The file descriptor for `faulthandler`. The application may have replaced `sys.stderr` with an object without one."""
 
 _METRICS_INTERVAL: Final = 1.0
 _MAX_METRICS_LOAD: Final = 0.02
@@ -54,7 +57,6 @@ class SupervisedWorker:
         self._collectors: dict[str, Callable[[], Any]] = {}
         self._signals = StopSignals(once=True, exiting=True)
         self._is_first = True
-        self._must_die = False
         self._group: QueueGroup | None = None
         self._exited_workers: Sequence[str] = ()
         self._may_start = threading.Event()
@@ -62,6 +64,7 @@ class SupervisedWorker:
         # Held from collecting to sending, so that older metrics never arrive after newer ones.
         self._lock = threading.Lock()
         _set_parent_death_signal()
+        faulthandler.register(STACKS_SIGNAL, STDERR)
         threading.Thread(target=self._listen, name="brooq-supervised", daemon=True).start()
 
     @contextmanager
@@ -97,8 +100,7 @@ class SupervisedWorker:
         options = replace(
             options,
             schedules=self._is_first or not options.burst,
-            on_drained=self._channel.send,
-            killer=ProcessKiller(self._shutdown_grace, self._kill),
+            on_drained=lambda: self._channel.send("drained"),
             on_burst_error=lambda text: self._channel.send("burst_error", text=text),
             on_created=lambda name: self._channel.send("worker", name=name),
             exited_workers=lambda: self._exited_workers,
@@ -119,17 +121,14 @@ class SupervisedWorker:
         finally:
             self._stopped.set()
             pusher.join()
-            # Kill this process and the handlers' subprocesses now if a kill was requested, instead of waiting for its
-            # deadline. Do the same if the supervisor has died, because nothing else would kill the subprocesses.
-            if self._must_die or os.getppid() != self._supervisor_pid:
+            if os.getppid() != self._supervisor_pid:  # nothing else would kill the handlers' subprocesses
                 with suppress(OSError):
                     sys.stdout.flush()
                 os.killpg(os.getpid(), signal.SIGKILL)
 
-    def _kill(self, deadline: float) -> None:
-        self._must_die = True
-        self._signals.stop()
-        self._channel.send("kill", at=deadline)
+    def request_replacement(self, cause: Cause) -> None:
+        """Tell the supervisor that this process retires."""
+        self._channel.send("retiring", cause=cause)
 
     def _send_alive(self, lease: float) -> None:
         """Send ``alive`` several times per lease, so that the supervisor notices if a handler never releases the GIL.
@@ -149,6 +148,8 @@ class SupervisedWorker:
                     self._may_start.set()
                 case {"type": "exited", "workers": names}:
                     self._on_exited(names)
+                case {"type": "crashed", "text": text}:
+                    log.error("the previous %s", text, extra={"brooq_event": LogEvent.PROCESS_CRASHED.value})
                 case {"type": "force_stop"}:
                     self._signals.force_stop()
                 case {"type": "request", "name": name}:
@@ -175,7 +176,7 @@ class SupervisedWorker:
     def _collect(self, name: str) -> Any:
         try:
             return self._collectors[name]()
-        except Exception:
+        except Exception:  # noqa: BLE001 - a collector of the application
             log.exception("could not collect %s for the supervisor", name)
             return None
 

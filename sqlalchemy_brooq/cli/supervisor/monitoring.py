@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, Final
 from wsgiref.types import WSGIApplication
 
 from prometheus_client import CollectorRegistry, Metric
+from prometheus_client.core import CounterMetricFamily
 
-from sqlalchemy_brooq.cli.supervisor.process import Replica
+from sqlalchemy_brooq.cli.supervisor.process import Replica, State, WorkerProcess
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthApp, combine_health
 
@@ -32,24 +33,44 @@ def create_health_app(replicas: Sequence[Replica], aggregator: MetricsAggregator
 
 def _check_health(replicas: Sequence[Replica]) -> dict[str, Any]:
     deadline = time.monotonic() + RESPONSE_TIMEOUT
-    processes = [replica.process for replica in replicas]
-    futures = {process: process.request("health") for process in processes if process and process.ready}
-    reports: list[dict[str, Any]] = []
-    for replica, process in zip(replicas, processes, strict=True):
-        if replica.finished or time.monotonic() < replica.recycling_until:
-            health = {"healthy": True, "reason": "finished" if replica.finished else "recycling"}
-        elif process is None:
-            delay = max(replica.start_at - time.monotonic(), 0.0)
-            health = {"healthy": False, "reason": f"exited; restarting in {delay:.1f} s"}
-        elif process not in futures:
-            health = {"healthy": False, "reason": "starting"}
-        else:
-            health = _wait_for(futures[process], deadline) or {"healthy": False, "reason": "not responding"}
-        pid = process and process.pid
-        reports.append({"process": replica.index, "pid": pid, "restarts": replica.restarts, **health})
-    if processes != [replica.process for replica in replicas]:  # a process was replaced, so its report is stale
+    processes = _loaded_processes(replicas)
+    futures = {process: process.request("health") for process in processes}
+    responses = {process: _wait_for(future, deadline) for process, future in futures.items()}
+    own = [_replica_health(replica, responses) for replica in replicas]
+    reports = [_identify(replica, replica.process) | health for replica, health in zip(replicas, own, strict=True)]
+    for replica in replicas:
+        for process in list(replica.retiring):
+            # Its jobs still count, but it offers no slots, and its stuck handler is already being dealt with.
+            retiring = {"healthy": True, "reason": "retiring", "slots": 0}
+            reports.append(_identify(replica, process) | (responses.get(process) or {}) | retiring)
+    if processes != _loaded_processes(replicas):  # a process was replaced, so its report is stale
         return _check_health(replicas)
-    return {**combine_health(reports), "processes": reports}
+    details = own[0] if len(replicas) == 1 else {}
+    return {**details, **combine_health(reports), "processes": reports}
+
+
+def _replica_health(replica: Replica, responses: Mapping[WorkerProcess, Any]) -> dict[str, Any]:
+    process, now = replica.process, time.monotonic()
+    if replica.finished or (process is not None and process.state is State.FINISHED):
+        return {"healthy": True, "reason": "finished"}
+    if now < replica.healthy_until:
+        return {"healthy": True, "reason": "replacing"}
+    if process is None:
+        if replica.retiring and replica.start_at <= now:
+            return {"healthy": False, "reason": "waiting for a retiring process to exit"}
+        return {"healthy": False, "reason": f"exited; restarting in {max(replica.start_at - now, 0.0):.1f} s"}
+    reason = "starting" if process.state < State.READY else "not responding"
+    return responses.get(process) or {"healthy": False, "reason": reason}
+
+
+def _identify(replica: Replica, process: WorkerProcess | None) -> dict[str, Any]:
+    return {"process": replica.index, "pid": process and process.pid, "restarts": replica.restarts}
+
+
+def _loaded_processes(replicas: Sequence[Replica]) -> list[WorkerProcess]:
+    """Return the current and the retiring processes that can answer requests."""
+    processes = [process for replica in replicas for process in (replica.process, *replica.retiring)]
+    return [process for process in processes if process is not None and process.state is not State.LOADING]
 
 
 def _wait_for(future: Future[Any], deadline: float) -> Any:
@@ -57,6 +78,12 @@ def _wait_for(future: Future[Any], deadline: float) -> Any:
         return future.result(max(deadline - time.monotonic(), 0.0))
     except TimeoutError:
         return None
+
+
+def restarts_metric(replicas: Sequence[Replica]) -> Metric:
+    """Return ``brooq_process_restarts_total``, which only a supervisor has."""
+    restarts = sum(replica.restarts for replica in replicas)
+    return CounterMetricFamily("brooq_process_restarts", "Worker processes that exited abnormally.", restarts)
 
 
 class _SupervisorMetrics(Metrics):
@@ -73,7 +100,7 @@ class _SupervisorMetrics(Metrics):
         return registry
 
     def collect(self) -> Iterator[Metric]:
-        processes = [process for replica in self.replicas if (process := replica.process) and process.ready]
+        processes = [process for process in _loaded_processes(self.replicas) if process.state >= State.READY]
 
         # The main loop feeds the responses to the aggregator. An unresponsive worker keeps its last values.
         deadline = time.monotonic() + RESPONSE_TIMEOUT
@@ -81,6 +108,7 @@ class _SupervisorMetrics(Metrics):
             _wait_for(future, deadline)
         self.aggregator.update(pid=0, index=0, families=serialize_metrics(self.requests.collect()))
         yield from self.aggregator.collect()
+        yield restarts_metric(self.replicas)
 
         # Table-wide gauges come from a single worker. Try unresponsive ones last, as they would use up the timeout.
         deadline = time.monotonic() + RESPONSE_TIMEOUT
@@ -94,10 +122,14 @@ class MetricsAggregator:
     """Sums the metrics of all worker processes. Thread-safe.
 
     The counters of exited workers stay in the sums, because Prometheus treats a decrease as a reset. The application's
-    own gauges may not be additive, so they are labeled with the index of the process instead.
+    own gauges may not be additive, so they come from the newest process of each replica.
+
+    Args:
+        labeled: Whether to label the application's gauges with the index of their replica.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, labeled: bool = True) -> None:
+        self._labeled = labeled
         self._lock = threading.Lock()
         self._running: dict[int, Families] = {}
         self._exited: Families = []
@@ -107,7 +139,7 @@ class MetricsAggregator:
         if families is None:
             return
         for name, _, metric_type, samples in families:
-            if metric_type not in _CUMULATIVE_TYPES and not name.startswith("brooq_"):
+            if self._labeled and not _is_additive(name, metric_type):
                 for _, labels, _ in samples:
                     labels[_PROCESS_LABEL] = str(index)
         with self._lock:
@@ -133,8 +165,15 @@ def serialize_metrics(metrics: Iterable[Metric]) -> Families:
     ]
 
 
+def _is_additive(name: str, metric_type: str) -> bool:
+    return metric_type in _CUMULATIVE_TYPES or name.startswith("brooq_")
+
+
 def _sum_metrics(*sources: Families) -> Iterable[Metric]:
-    """Deserialize metrics, adding up the samples that have the same name and labels."""
+    """Deserialize metrics, adding up the samples that have the same name and labels.
+
+    A sample that is not additive comes from the last source that has it.
+    """
     metrics: dict[str, Metric] = {}
     totals: dict[tuple[str, str, frozenset[tuple[str, str]]], float] = {}
     for families in sources:
@@ -144,7 +183,7 @@ def _sum_metrics(*sources: Families) -> Iterable[Metric]:
                 if metric_type in _CUMULATIVE_TYPES and sample.endswith("_created"):
                     continue  # a timestamp
                 key = name, sample, frozenset(labels.items())
-                totals[key] = totals.get(key, 0.0) + value
+                totals[key] = totals.get(key, 0.0) + value if _is_additive(name, metric_type) else value
     for (name, sample, labels), value in totals.items():
         metrics[name].add_sample(sample, dict(labels), value)
     return metrics.values()

@@ -22,7 +22,7 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import Message, Replica, State, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize
@@ -30,18 +30,22 @@ from sqlalchemy_brooq.util.forks import SIGNAL_REPEAT_WINDOW, STOP_SIGNALS
 
 log = logging.getLogger("sqlalchemy_brooq.supervisor")
 
-STABLE_UPTIME: Final = 10.0
-"""A process that ran for at least this many seconds is restarted without a delay."""
 MIN_RESTART_DELAY: Final = 1.0
 MAX_RESTART_DELAY: Final = 60.0
-RECYCLE_TIMEOUT: Final = 60.0
-"""Seconds that replacing a recycled process may take before the health check fails."""
+REPLACEMENT_TIMEOUT: Final = 60.0
+"""Seconds that replacing a retiring process may take.
+
+After that, the health check fails, and a process with a stuck handler is stopped to make room.
+"""
+MAX_PROCESSES_PER_REPLICA: Final = 2
 
 _POLL_INTERVAL: Final = 0.25
 """The longest wait of the main loop, in seconds."""
 # As in `cli.errors`, which imports SQLAlchemy.
 _EXIT_FAILURE: Final = 1
 _EXIT_USAGE: Final = 2
+_RUNNING_JOBS: Final = (State.CLAIMING, State.READY, State.RETIRING)
+"""The states in which any exit is a crash. A handler may end its process with any code, including 0."""
 
 
 def main(
@@ -52,8 +56,11 @@ def main(
     watch: str | None = None,
     *,
     burst: bool = False,
+    python_path: str | None = None,
 ) -> int:
-    """Configure logging, run a supervisor, and return its exit code."""
+    """Configure logging, run a supervisor, and return its exit code. *python_path* is for the workers."""
+    if python_path:
+        os.environ["PYTHONPATH"] = python_path
     configure_root_logger(log_level, log_format)
     return Supervisor(command, processes, watch, burst=burst).run()
 
@@ -74,7 +81,7 @@ class Supervisor:
         self._replicas = [Replica(index) for index in range(processes)]
         self._processes: dict[int, WorkerProcess] = {}
         self._exited_workers: dict[str, float] = {}  # name of a dead worker -> when its leases expire anyway
-        self._metrics = MetricsAggregator()
+        self._metrics = MetricsAggregator(labeled=processes > 1)
         self._server: HealthServer | None = None
 
         # Rolling restart: the replicas that are left, and the new process that is starting.
@@ -83,6 +90,7 @@ class Supervisor:
 
         self._started = False  # at least one worker has been ready
         self._slots: dict[int, int] = {}  # the number of slots by index, for each replica that has been ready
+        self._retired_at = -math.inf  # when a retiring process last exited
         self._stopping = False
         self._signaled_at: float | None = None
         self._exit_code = 0
@@ -94,7 +102,7 @@ class Supervisor:
     def run(self) -> int:
         """Run until all workers have stopped after a signal, a fatal error or a burst, and return the exit code."""
         try:
-            while self._processes or not self._stopping:
+            while self._processes or not (self._stopping or all(replica.finished for replica in self._replicas)):
                 self._run_due_actions()
                 self._wait_for_messages()
                 for signum in self._signals.read():
@@ -129,26 +137,35 @@ class Supervisor:
                 log.error("%r did not stop in time; killing it, its leases will expire", process)
                 process.kill()
             elif process.silence > process.max_silence:
-                hint = "" if process.ready else " while starting, perhaps in a lifespan that holds the GIL"
+                is_starting = process.state is State.STARTING
+                hint = " while starting, perhaps in a lifespan that holds the GIL" if is_starting else ""
                 log.error("%r has been silent for a whole lease%s; killing it", process, hint)
-                process.exit_reason = "kill"
-                process.kill()
+                process.kill_frozen()
+        for replica in self._replicas:
+            _make_room(replica, now)
+            _report_crashes(replica)
+        self._continue_rolling_restart()
         for replica in self._vacant_replicas():
             if replica.start_at <= now:
                 replica.process = self._spawn(replica)
-        any_stopping = any(process.stopping for process in self._processes.values())
-        if self._restart_queue and self._replacement is None and not any_stopping:
-            self._replace(self._restart_queue.popleft())
 
     # Starting and stopping
 
     def _vacant_replicas(self) -> list[Replica]:
+        """Return the replicas that need a new process, and have room for it."""
+        if self._stopping:
+            return []
         # The first worker starts alone, so that a broken application, setting or database is reported only once.
         replicas = self._replicas if self._started else self._replicas[:1]
-        return [] if self._stopping else [replica for replica in replicas if not (replica.process or replica.finished)]
+        return [each for each in replicas if not (each.process or each.finished) and self._has_room(each)]
 
-    def _ready_processes(self) -> list[WorkerProcess]:
-        return [replica.process for replica in self._replicas if replica.process and replica.process.ready]
+    def _has_room(self, replica: Replica) -> bool:
+        processes = [process for process in self._processes.values() if process.index == replica.index]
+        lacks_memory = any("max_memory" in process.causes for process in processes)
+        return len(processes) < MAX_PROCESSES_PER_REPLICA and not lacks_memory
+
+    def _any_process(self, state: State) -> bool:
+        return any(process.state is state for process in self._processes.values())
 
     def _spawn(self, replica: Replica) -> WorkerProcess | None:
         try:
@@ -158,6 +175,7 @@ class Supervisor:
             log.error("could not start process %d, retrying in %.1f s: %s", replica.index, delay, error)  # noqa: TRY400
             return None
         self._processes[process.pid] = process
+        self._metrics.update(process.pid, process.index, [])  # so that the aggregator knows which process is newer
         self._selector.register(process.channel.socket, selectors.EVENT_READ, process)
         return process
 
@@ -172,13 +190,18 @@ class Supervisor:
             self._signaled_at = now
         elif signum == signal.SIGHUP and not self._stopping:
             self._begin_rolling_restart()
+        elif signum in (signal.SIGUSR1, signal.SIGUSR2):
+            for process in self._processes.values():
+                if process.state is not State.LOADING:  # the application has installed its handlers
+                    process.send_signal(signum)
 
     def _stop_all(self, *, force: bool = False) -> None:
         self._stopping = True
         self._restart_queue.clear()
         for process in self._processes.values():
-            if force or not process.stopping:
-                process.stop()
+            process.stop()
+            if force:
+                process.force_stop()
 
     def _reload(self, path: str) -> None:
         """Stop all workers after *path* has changed, so that the main loop starts them again with the new code.
@@ -188,10 +211,9 @@ class Supervisor:
         log.info("%s has changed; reloading", path)
         self._slots.clear()
         for replica in self._replicas:
-            replica.failures, replica.start_at = 0, 0.0
+            replica.reset_delay()
         for process in self._processes.values():
-            if not process.stopping:
-                process.stop()
+            process.stop()
 
     # Rolling restart
 
@@ -201,12 +223,20 @@ class Supervisor:
         if self._replacement is not None:
             self._replacement.stop()  # it has loaded the previous code, and may be hung
 
+    def _continue_rolling_restart(self) -> None:
+        """Replace the next process, once the previous one and those that retire with the old code have exited."""
+        retiring = [process for replica in self._restart_queue for process in replica.retiring]
+        for process in retiring:
+            process.stop()
+        if self._restart_queue and not (retiring or self._replacement or self._any_process(State.STOPPING)):
+            self._replace(self._restart_queue.popleft())
+
     def _replace(self, replica: Replica) -> None:
         """Spawn a second process for *replica*. The old one keeps running until the new one is ready."""
-        replica.failures, replica.start_at = 0, 0.0
+        replica.reset_delay()
         if replica.process is None:
             return
-        if not replica.process.ready:
+        if replica.process.state is not State.READY:
             replica.process.stop()
             return
         self._replacement = self._spawn(replica)
@@ -237,6 +267,7 @@ class Supervisor:
                     self._on_settings(process, message)
                 case "worker":
                     process.worker_names.append(message["name"])
+                    process.advance(State.CLAIMING)
                 case "ready":
                     self._on_ready(process, message)
                 case "metrics":
@@ -254,20 +285,37 @@ class Supervisor:
         """Record why a worker is about to exit, or why its burst has failed."""
         match message["type"]:
             case "fatal" | "broken":
-                process.exit_reason = message["type"]
-            case "recycled" | "finished" if not process.exit_reason and not process.stopping:
-                process.exit_reason = message["type"]
-                process.kill_at = time.monotonic() + process.shutdown_grace + EXIT_TIMEOUT
-                self._replicas[process.index].recycling_until = time.monotonic() + RECYCLE_TIMEOUT
+                process.advance(State.FAILED)
+            case "retiring":
+                process.causes.add(message["cause"])
+                if process.state <= State.READY:
+                    self._retire(process)
+            case "drained":
+                process.expect_exit(State.RETIRED if process.state is State.RETIRING else State.FINISHED)
             case "burst_error":
                 print(f"Error: {message['text']}", file=sys.stderr)
                 self._exit_code = _EXIT_FAILURE
-            case "kill":
-                process.exit_reason = "kill"
-                process.kill_at = min(process.kill_at, message["at"])
+
+    def _retire(self, process: WorkerProcess) -> None:
+        """Vacate the replica of *process*, so that the main loop starts its replacement."""
+        self._mark_ready(process)  # its first jobs can be faster than its "ready" message
+        process.advance(State.RETIRING)
+        replica = self._replicas[process.index]
+        replica.retiring.append(process)
+        replica.healthy_until = time.monotonic() + REPLACEMENT_TIMEOUT
+        self._vacate(replica)
+        if replica.process is not None:  # a rolling restart has reached the process
+            process.stop()
+
+    def _vacate(self, replica: Replica) -> None:
+        """Remove the process from *replica*. If a rolling restart is starting its successor, that takes over."""
+        replica.process = None
+        if self._replacement is not None and self._replacement.index == replica.index:
+            replica.process, self._replacement = self._replacement, None
 
     def _on_settings(self, process: WorkerProcess, message: Message) -> None:
         """Let the worker start once the health server is listening, so that no job is claimed if its port is busy."""
+        process.advance(State.STARTING)
         process.shutdown_grace = message["grace"]
         process.lease = process.max_silence = message.get("lease", math.inf)
         if not self._started and self._server is None and message["listen"] is not None:
@@ -282,13 +330,20 @@ class Supervisor:
             self._server.start()
         process.channel.send("start", first=not self._started, exited=list(self._exited_workers))
 
-    def _on_ready(self, process: WorkerProcess, message: Message) -> None:
-        process.ready = self._started = True
-        if not process.exit_reason:
-            self._replicas[process.index].recycling_until = 0.0
-        if process is self._replacement and not process.stopping:
+    def _mark_ready(self, process: WorkerProcess) -> None:
+        self._started = True
+        if process.state >= State.READY:
+            return
+        process.advance(State.READY)
+        replica = self._replicas[process.index]
+        replica.healthy_until = 0.0
+        replica.reset_delay()
+        if process is self._replacement:
             self._promote(process)
-        # Print the banner once each replica has been ready. With quick recycling, they may never be ready together.
+
+    def _on_ready(self, process: WorkerProcess, message: Message) -> None:
+        self._mark_ready(process)
+        # Print the banner once each replica has been ready. If they retire quickly, they may never be ready together.
         is_new, count = process.index not in self._slots, len(self._replicas)
         self._slots[process.index] = message["slots"]
         if is_new and len(self._slots) == count:
@@ -310,7 +365,7 @@ class Supervisor:
             if process := self._processes.pop(pid, None):
                 process.kill()  # the subprocesses of its handlers must not run beside the next attempts
                 self._close(process)
-                if status and process.worker_names:
+                if process.worker_names and (status or process.state in _RUNNING_JOBS):
                     self._expire_leases(process)
                 self._on_exit(process, os.waitstatus_to_exitcode(status))
 
@@ -335,65 +390,71 @@ class Supervisor:
                 other.channel.send("exited", workers=list(self._exited_workers))
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
+        """Remove *process* from its replica, and decide by its last state what happens next."""
         replica = self._replicas[process.index]
+        event = f"{process!r} {_describe_exit(code)}"
         if process is self._replacement:
             self._replacement = None
-            if not process.stopping:
-                self._abort_rolling_restart(f"{process!r} {_describe_exit(code)} during startup")
-        elif process.stopping:
-            if replica.process is process:
-                replica.process = None
-            if code not in (0, -signal.SIGTERM):  # SIGTERM kills a worker that is still starting
-                log.error("%r %s during shutdown", process, _describe_exit(code))
-                if self._stopping and not self._exit_code:
-                    self._exit_code = _EXIT_FAILURE
-        elif self._replacement is not None and self._replacement.index == process.index:
-            replica.process, self._replacement = self._replacement, None
-            replica.restarts += 1
-            log.error("%r %s; its replacement takes over", process, _describe_exit(code))
-        elif process.exit_reason in ("recycled", "finished", "kill") and (process.worker_names or not self._burst):
-            self._on_planned_exit(process, replica, code)
-        else:
-            self._on_crash(process, replica, code)
-
-    def _on_planned_exit(self, process: WorkerProcess, replica: Replica, code: int) -> None:
-        """Replace the process without a delay, unless its burst has ended."""
-        replica.process, replica.failures, replica.start_at = None, 0, 0.0
-        if process.exit_reason == "finished":
-            replica.finished = True
-            self._exit_code = _EXIT_FAILURE if code else self._exit_code
-            if all(other.finished for other in self._replicas):
-                self._stop_all()
-        else:
-            replica.restarts += bool(code)
-            log.log(logging.ERROR if code else logging.INFO, "%r %s; replacing it", process, _describe_exit(code))
-
-    def _on_crash(self, process: WorkerProcess, replica: Replica, code: int) -> None:
-        """Schedule a restart, or shut down if the error is fatal and no other worker is running.
-
-        A fatal error never stops running workers: after a broken deployment, they still run the previous code.
-        """
-        replica.process, replica.recycling_until = None, 0.0
-        if self._watcher and code == _EXIT_USAGE and (process.exit_reason == "broken" or self._started):
-            log.error("%r could not start; waiting for the code to change", process)
-            replica.start_at = math.inf
+            if process.state is not State.STOPPING:
+                self._abort_rolling_restart(f"{event} during startup")
+                replica.restarts += 1
             return
-        # The exit code only shows a startup error before the process can claim jobs. A handler may exit with any code.
-        is_startup_error = code == _EXIT_USAGE or (code == _EXIT_FAILURE and not self._started) or self._burst
-        fatal = process.exit_reason == "fatal" or (is_startup_error and not process.worker_names)
-        if fatal and all(other.stopping for other in self._ready_processes()):
-            if self._started or code not in (_EXIT_FAILURE, _EXIT_USAGE):  # otherwise its own error is enough
-                log.error("%r %s and a restart would fail too; shutting down", process, _describe_exit(code))
-            self._exit_code = max(code, _EXIT_FAILURE)
-            self._stop_all()
+        if process is replica.process:
+            replica.healthy_until = 0.0
+            self._vacate(replica)
+        elif process in replica.retiring:
+            replica.retiring.remove(process)
+            replica.reset_delay()  # it may have held a port or a lock that its replacement needs
+            self._retired_at = time.monotonic()
+
+        match process.state:
+            case State.LOADING | State.STARTING | State.FAILED:
+                self._on_failed_start(process, code, event)
+            case State.CLAIMING | State.READY | State.RETIRING:
+                replica.restarts += 1
+                replica.unreported_crashes.append(event)
+                replica.failures, replica.start_at = 0, process.started_at + MIN_RESTART_DELAY
+                log.error("%s; %s", event, "its replacement takes over" if replica.process else "restarting")
+            case _:
+                self._on_expected_exit(process, code, event)
+
+    def _on_expected_exit(self, process: WorkerProcess, code: int, event: str) -> None:
+        replica = self._replicas[process.index]
+        if process.state is State.FINISHED:
+            replica.finished = True
+        if code in (0, -signal.SIGTERM):  # SIGTERM kills a worker that is still starting
+            if process.state is State.RETIRED:
+                log.info("%r has retired", process)
             return
         replica.restarts += 1
-        if fatal or time.monotonic() - process.started_at < STABLE_UPTIME:
-            delay = _back_off(replica)
-            log.error("%r %s; restarting in %.1f s", process, _describe_exit(code), delay)
+        log.error("%s %s", event, "after retiring" if process.state is State.RETIRED else "during shutdown")
+        if process.state is State.FINISHED or (process.state is State.STOPPING and self._stopping):
+            self._exit_code = self._exit_code or _EXIT_FAILURE
+
+    def _on_failed_start(self, process: WorkerProcess, code: int, event: str) -> None:
+        """Schedule another start, or shut down if that would fail too and no other worker is running.
+
+        A fatal error never stops running workers: after a broken deployment, they still run the previous code. Nor is
+        an error fatal beside a retiring process, which may hold a port or a lock that the application needs.
+        """
+        replica = self._replicas[process.index]
+        replica.restarts += 1
+        if process.started_at < self._retired_at:
+            log.error("%s; restarting", event)
+            return
+        is_known_error = process.state is State.FAILED
+        is_fatal = is_known_error or code == _EXIT_USAGE or (code > 0 and not self._started) or self._burst
+        has_others = self._any_process(State.READY) or any(each.retiring for each in self._replicas)
+        if self._watcher and code == _EXIT_USAGE and (is_known_error or self._started):
+            log.error("%r could not start; waiting for the code to change", process)
+            replica.start_at = math.inf
+        elif is_fatal and not has_others and replica.process is None:
+            if self._started or code not in (_EXIT_FAILURE, _EXIT_USAGE):  # otherwise its own error is enough
+                log.error("%s and a restart would fail too; shutting down", event)
+            self._exit_code = max(code, _EXIT_FAILURE)
+            self._stop_all()
         else:
-            replica.failures, replica.start_at = 0, 0.0
-            log.error("%r %s; restarting", process, _describe_exit(code))
+            log.error("%s; restarting in %.1f s", event, _back_off(replica))
 
 
 class _SignalReader:
@@ -405,7 +466,7 @@ class _SignalReader:
         self.socket, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         signal.set_wakeup_fd(self._writer.fileno(), warn_on_full_buffer=False)
-        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD):
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
             signal.signal(signum, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)  # blocked by the command that executed the supervisor
 
@@ -431,9 +492,35 @@ def _has_terminal() -> bool:
     return True
 
 
+def _make_room(replica: Replica, now: float) -> None:
+    """Stop a process with a stuck handler if *replica* has had no ready replacement for `REPLACEMENT_TIMEOUT`.
+
+    Of two such processes, the newer is stopped, because its jobs have less work to lose.
+    """
+    stuck = [process for process in replica.retiring if "stuck" in process.causes]
+    is_served = replica.process is not None and replica.process.state is State.READY
+    is_exit_near = any(process.state is not State.RETIRING for process in replica.retiring)
+    if not stuck or is_served or is_exit_near:
+        replica.stalled_since = None
+    elif replica.stalled_since is None:
+        replica.stalled_since = now
+    elif now >= replica.stalled_since + REPLACEMENT_TIMEOUT:
+        log.error("%r has a stuck handler and no replacement yet; stopping it to make room", stuck[-1])
+        stuck[-1].stop()
+
+
+def _report_crashes(replica: Replica) -> None:
+    """Pass the crashes of *replica* to its current process, once that has configured the application's logging."""
+    process = replica.process
+    if process is not None and process.state is not State.LOADING:
+        while replica.unreported_crashes:
+            process.channel.send("crashed", text=replica.unreported_crashes.pop(0))
+
+
 def _back_off(replica: Replica) -> float:
     """Record a failure and postpone the next start of *replica*. Return the delay in seconds."""
     replica.failures += 1
+    replica.healthy_until = 0.0
     delay = min(MIN_RESTART_DELAY * 2.0 ** min(replica.failures - 1, 62), MAX_RESTART_DELAY)
     delay *= random.uniform(0.75, 1.25)  # noqa: S311 - jitter
     replica.start_at = time.monotonic() + delay

@@ -7,10 +7,9 @@ The channel is a socket pair that carries one JSON message per line::
                    lease}
       broken      {}                       the application raised an exception while loading
       alive       {}                       sent several times per lease
-      recycled    {}                       exiting at the limit on jobs or memory
-      finished    {}                       exiting at the end of a burst
+      retiring    {cause}                  the worker claims no more jobs: "stuck", "max_jobs" or "max_memory"
+      drained     {}                       exiting, because a retiring worker or a burst has no jobs left
       burst_error {text}                   the burst leaves a crashing job behind, and must end with this error
-      kill        {at}                     a handler does not stop: kill the process by this monotonic time
       worker      {name}                   the name under which one of its queues is about to claim jobs
       ready       {topics, slots}          the worker is running
       response    {name, value}            reply to a request
@@ -21,6 +20,7 @@ The channel is a socket pair that carries one JSON message per line::
       start       {first, exited}          the health server is listening; whether no worker ran before, and the
                                            names as in "exited"
       exited      {workers}                the worker names of processes that have died within the last lease
+      crashed     {text}                   a crash to write to the application's log
       request     {name}                   "health", "metrics" or "table_metrics"
       force_stop  {}                       equivalent to a second signal
 
@@ -41,17 +41,44 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
 from typing import Any, Final
 
 SUPERVISOR_VARIABLE: Final = "BROOQ_SUPERVISOR"
 """Set to ``PID:FD`` in each worker: the supervisor's process ID and the file descriptor of the channel."""
 EXIT_TIMEOUT: Final = 15.0
 """Seconds a worker has to exit after its grace period. It needs up to ten if handlers ignore the shutdown."""
+STACKS_SIGNAL: Final = 3
+"""SIGQUIT, on which a worker prints its Python stacks. Windows imports this module, but lacks the name."""
 
+_STACKS_TIME: Final = 0.25
+"""Seconds that a frozen worker has to print its stacks."""
 _READ_SIZE: Final = 1 << 16
 
 Message = Mapping[str, Any]
+
+
+class State(IntEnum):
+    """The state of a worker process. A process may skip states, but never returns to an earlier one."""
+
+    LOADING = auto()
+    """It imports the application."""
+    STARTING = auto()
+    """It waits for its database and its lifespans."""
+    CLAIMING = auto()
+    """Jobs may have started, although it has not reported that it is ready."""
+    READY = auto()
+    FAILED = auto()
+    """It exits with an error that a new process would meet too."""
+    FINISHED = auto()
+    """It exits at the end of a burst."""
+    RETIRING = auto()
+    """It claims no jobs, and finishes those that it has."""
+    STOPPING = auto()
+    """The supervisor has told it to stop, so its jobs have the grace period."""
+    RETIRED = auto()
+    """It has finished its jobs after `RETIRING`, and exits."""
 
 
 class WorkerProcess:
@@ -71,10 +98,9 @@ class WorkerProcess:
         self.shutdown_grace = 0.0
         self.lease = 0.0
         self.worker_names: list[str] = []
-        self.ready = False
-        self.stopping = False
-        self.exit_reason: str | None = None
-        """The type of the message that announced the exit; also ``"kill"`` if the process fell silent."""
+        self.state = State.LOADING
+        self.causes: set[str] = set()
+        """Why the process retires, from its ``retiring`` messages."""
         self.kill_at = math.inf
         self.silence = 0.0
         """Seconds since the last message."""
@@ -99,18 +125,37 @@ class WorkerProcess:
     def __repr__(self) -> str:
         return f"process {self.index} (pid {self.pid})"
 
+    def advance(self, state: State) -> None:
+        """Enter *state*, unless the process is past it. The messages of a worker's threads can arrive in any order."""
+        self.state = max(self.state, state)
+
+    def expect_exit(self, state: State) -> None:
+        """Enter *state*, and have the process killed if it has not exited after its grace period."""
+        self.advance(state)
+        self.kill_at = min(self.kill_at, time.monotonic() + self.shutdown_grace + EXIT_TIMEOUT)
+
     def stop(self) -> None:
-        """Begin a graceful shutdown. A second call ends the grace period."""
-        if not self.stopping:
-            self.stopping = True
-            self.kill_at = min(self.kill_at, time.monotonic() + self.shutdown_grace + EXIT_TIMEOUT)
-            # The process has not been reaped, so its ID cannot have been reused.
-            with suppress(ProcessLookupError):
-                os.kill(self.pid, signal.SIGTERM)
-        else:
-            # Supervised workers ignore a second signal, because an init system may signal them as well.
-            self.kill_at = min(self.kill_at, time.monotonic() + EXIT_TIMEOUT)
-            self.channel.send("force_stop")
+        """Begin a graceful shutdown, unless it has begun."""
+        if self.state < State.STOPPING:
+            self.expect_exit(State.STOPPING)
+            self.send_signal(signal.SIGTERM)
+
+    def force_stop(self) -> None:
+        """End the grace period after `stop`."""
+        self.kill_at = min(self.kill_at, time.monotonic() + EXIT_TIMEOUT)
+        # Supervised workers ignore a second signal, because an init system may signal them as well.
+        self.channel.send("force_stop")
+
+    def send_signal(self, signum: int) -> None:
+        """Signal a process that has not been reaped, and whose ID therefore cannot have been reused."""
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, signum)
+
+    def kill_frozen(self) -> None:
+        """Have the process print its Python stacks, which it can do without the GIL, and then `kill` it."""
+        self.send_signal(STACKS_SIGNAL)
+        time.sleep(_STACKS_TIME)
+        self.kill()
 
     def kill(self) -> None:
         """Send SIGKILL to the process, and to the subprocesses of its handlers."""
@@ -148,16 +193,27 @@ class Replica:
 
     index: int
     process: WorkerProcess | None = None
+    """The process that serves, or is starting in order to serve."""
+    retiring: list[WorkerProcess] = field(default_factory=list)
+    """The processes that have begun to retire and have not exited yet, oldest first."""
     failures: int = 0
-    """Number of consecutive processes that exited soon after starting."""
+    """Number of consecutive starts that have failed."""
     restarts: int = 0
-    """Number of processes that exited unexpectedly."""
+    """Number of processes that exited abnormally."""
+    unreported_crashes: list[str] = field(default_factory=list)
+    """Crashes for the application's log, which only a worker can reach."""
     start_at: float = 0.0
     """Monotonic time at which to spawn a process, if there is none."""
     finished: bool = False
     """Whether its burst has ended."""
-    recycling_until: float = 0.0
-    """Monotonic time until which the health check passes without a process, because the last one exited on purpose."""
+    healthy_until: float = 0.0
+    """Monotonic time until which the health check passes without a ready process, because the last one retired."""
+    stalled_since: float | None = None
+    """Monotonic time since which a process with a stuck handler has been waiting for a ready replacement."""
+
+    def reset_delay(self) -> None:
+        """Forget the failed starts, so that the next process starts at once."""
+        self.failures, self.start_at = 0, 0.0
 
 
 class Channel:

@@ -220,7 +220,7 @@ class Execution:
         Any thread may call this. The task's thread is discarded, as it may be in the middle of a transaction. Only the
         result is stored now. The ``on_failure`` job runs the hooks and errbacks, which could wait for the task's locks.
         """
-        self._job.discard_thread()
+        self._job.mark_stuck(error)
         interrupt()
         if not self._job.has_ended:
             store = partial(internals.store_error, self._task, self._request, error)

@@ -7,7 +7,6 @@ import time
 from collections import deque
 from collections.abc import Collection, Iterable
 from dataclasses import replace
-from datetime import timedelta
 from typing import Final
 
 from sqlalchemy_brooq.claim import counted_attempts
@@ -19,6 +18,8 @@ from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.execution import retry
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Stage, outcome_of
 from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.execution.retirement import Retirement
+from sqlalchemy_brooq.worker.execution.stacks import as_traceback
 from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
 
 _MAX_CHUNK_CHARS: Final = 2**23
@@ -34,6 +35,7 @@ class AttemptTracker:
         dispatcher: Is woken when an outcome is ready to be written.
         resolver: Is woken when a committed outcome may unblock a child, or needs a failure hook.
         limited: The topics with limits. Is told when an attempt finishes, because its topic may have room again.
+        retirement: Retires the process. ``None`` if the process belongs to the application.
     """
 
     def __init__(
@@ -43,6 +45,7 @@ class AttemptTracker:
         dispatcher: threading.Event,
         resolver: threading.Event,
         limited: LimitedTopics,
+        retirement: Retirement | None = None,
     ) -> None:
         self.worker = worker
         self.reporter = reporter
@@ -51,11 +54,7 @@ class AttemptTracker:
         """Login failures on connections from the application's pool, which the attempts' transactions use."""
         self.is_stopping = False
         """Whether the worker's grace period has begun."""
-        self.recycling: threading.Event | None = None
-        """An event that makes the process exit once its running jobs have ended, so that it can be replaced.
-
-        ``None`` unless the handlers of an extension may request that; see `RunOptions.is_recyclable`.
-        """
+        self.retirement = retirement
         self._resolver = resolver
         self._limited = limited
         self._lock = threading.Lock()
@@ -64,6 +63,16 @@ class AttemptTracker:
 
     def __len__(self) -> int:
         return len(self._attempts)
+
+    @property
+    def is_retiring(self) -> bool:
+        """Whether the process starts no further job, because it is being replaced."""
+        return self.retirement is not None and self.retirement.has_begun
+
+    @property
+    def hands_over_jobs(self) -> bool:
+        """Whether a job with steps must move to another worker at its next step, so that this process can exit."""
+        return self.is_stopping or (self.retirement is not None and self.retirement.has_stuck_handler)
 
     def all(self) -> list[Attempt]:
         """Return a snapshot of the attempts."""
@@ -92,17 +101,38 @@ class AttemptTracker:
         attempt.outcome = attempt.add_details(outcome)
         self.outcomes.put(attempt)
 
-    def fail(self, attempt: Attempt, error: BaseException, min_delay: timedelta | None = None) -> None:
-        """Like `settle`, with the outcome that the retry policy gives *error*. A retry waits at least *min_delay*."""
+    def fail(self, attempt: Attempt, error: BaseException, stack: str | None = None) -> None:
+        """Like `settle`, with the outcome that the retry policy gives *error*.
+
+        *stack* is stored as the traceback of an error that was never raised. If the handler is stuck, a failure that
+        leads to a retry waits for `settle_deferred`.
+        """
         claim, options = attempt.claim, attempt.handler.options
         outcome = (
             retry.permanent_failure(error)
             or retry.preserve_after_switchover(claim, options, error)
             or retry.failure(counted_attempts(claim), options, error)
         )
-        if min_delay and outcome.delay is not None:
-            outcome = replace(outcome, delay=max(outcome.delay, min_delay))
-        self.settle(attempt, replace(outcome, traceback=format_traceback(error)))
+        outcome = replace(outcome, traceback=as_traceback(stack, error) if stack else format_traceback(error))
+        if attempt.is_stuck and outcome.delay is not None:
+            attempt.deferred_outcome = outcome
+        else:
+            self.settle(attempt, outcome)
+
+    def settle_deferred(self, attempt: Attempt) -> None:
+        """Settle the deferred failure of *attempt*, if any: its handler has returned, or its process is exiting."""
+        with self._lock:
+            outcome, attempt.deferred_outcome = attempt.deferred_outcome, None
+        if outcome is not None:
+            self.settle(attempt, outcome)
+
+    def mark_stuck(self, attempt: Attempt, problem: str) -> None:
+        """Give up the handler's thread, and retire the process unless it belongs to the application."""
+        was_stuck, attempt.is_stuck = attempt.is_stuck, True
+        if self.retirement is not None and not was_stuck:
+            claim = attempt.claim
+            self.retirement.begin("stuck", f"{claim.topic} {claim.id} is stuck")
+            self.reporter.stuck(claim, problem, attempt.stack())
 
     def release(self, attempt: Attempt, outcome: Outcome = RELEASED) -> None:
         """Release a job whose handler has not started, unless the outcome of its attempt is already decided."""

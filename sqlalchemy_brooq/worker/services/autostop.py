@@ -1,4 +1,4 @@
-"""Stops a worker from within: at the end of a burst, at a limit on jobs or memory, or to kill a handler."""
+"""Stops a worker from within: at the end of a burst, or when its process retires."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
-from datetime import timedelta
-from typing import Final, Literal
+from dataclasses import dataclass
+from typing import Final
 
 from sqlalchemy_brooq.util.log import LogEvent, log
-from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
-from sqlalchemy_brooq.worker.execution.events import claim_fields
+from sqlalchemy_brooq.worker.execution.attempt import Handler
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.retirement import Retirement
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
@@ -26,22 +25,6 @@ RELEASE_TIMEOUT: Final = 0.9
 
 It is less than a second to leave the kernel time to end the process.
 """
-KILL_MARGIN: Final = CLEANUP_TIMEOUT + 3.0
-"""Seconds between the grace period and the kill deadline: to interrupt handlers, clean up and release their jobs."""
-
-StopReason = Literal["finished", "recycled"]
-
-
-@dataclass(slots=True)
-class ProcessKiller:
-    """The means to have this process killed when a handler does not stop. All its queues share one instance."""
-
-    grace: float
-    """The longest ``shutdown_grace`` among the queues of the process, in seconds."""
-    request: Callable[[float], None]
-    """Requests a graceful stop, and a kill if the process is still running at the given monotonic time."""
-    deadline: float | None = None
-    """The monotonic time by which the process is killed, or ``None`` if no kill has been requested."""
 
 
 class ExitTimer:
@@ -93,14 +76,10 @@ class RunOptions:
     max_jobs: int | None = None
     max_memory: int | None = None
     """Resident memory of the process, in bytes."""
-    is_recyclable: bool = False
-    """Whether the handlers of an extension may set `recycling`."""
-    recycling: threading.Event = field(default_factory=threading.Event)
-    """Set when the process has to be replaced, as when one of its queues has reached `max_jobs` or `max_memory`."""
-    on_drained: Callable[[StopReason], None] = lambda _: None
+    retirement: Retirement | None = None
+    """Retires the process. ``None`` if the process belongs to the application, and so must not end."""
+    on_drained: Callable[[], None] = lambda: None
     """Called when the worker owns no jobs and takes no more, and then repeatedly until the worker is stopped."""
-    killer: ProcessKiller | None = None
-    """Enforces hard time limits by killing the process. If ``None``, time limits are soft."""
     exit_timer: ExitTimer | None = None
     """Ends the process after the worker has abandoned handlers.
 
@@ -112,6 +91,11 @@ class RunOptions:
     """Called with the worker's name before the worker claims a job."""
     exited_workers: Callable[[], Collection[str]] = tuple
     """Returns the names of workers whose process is known to have died, but whose leases may not have expired yet."""
+
+    @property
+    def is_retiring(self) -> bool:
+        """Whether the process has begun to retire."""
+        return self.retirement is not None and self.retirement.has_begun
 
     def select(self, handlers: Mapping[str, Handler]) -> dict[str, Handler]:
         """Return the *handlers* whose topics the worker serves."""
@@ -131,6 +115,7 @@ class AutoStop(Service):
         tracker: The worker's attempts.
         scheduler: The worker's scheduler, for which a burst waits.
         jobs_left: Returns whether a burst must wait for jobs in the database.
+        mark_stopping: Has the worker listed as stopping.
     """
 
     name = "autostop"
@@ -143,68 +128,57 @@ class AutoStop(Service):
         tracker: AttemptTracker,
         scheduler: Scheduler,
         jobs_left: Callable[[], bool],
+        mark_stopping: Callable[[], None],
     ) -> None:
         super().__init__()
-        self.enabled = bool(options.burst or options.max_jobs or options.max_memory or options.is_recyclable)
-        self.hard_limits = options.killer is not None
+        self.enabled = options.burst or options.retirement is not None
         self._options = options
         self._executor = executor
         self._tracker = tracker
         self._scheduler = scheduler
         self._jobs_left = jobs_left
-        self._reason: StopReason | None = None
+        self._mark_stopping = mark_stopping
+        self._is_draining = False
         if options.max_jobs:
             executor.quota = options.max_jobs
 
     def run_once(self) -> float:
         """Check the limits. Request a stop only once all outcomes are written, so that the stop interrupts no job."""
-        if used := self._executor.exceeded_memory:
-            self._stop_taking_jobs("recycled", f"it uses {used / 1e6:.0f} MB of memory")
-        if self._options.recycling.is_set():
-            self._stop_taking_jobs("recycled", "its process has to be replaced")
-        # Read these values before the tracker's length: a job is tracked before it uses up the quota or starts.
-        reason, quota = self._reason, self._executor.quota
         options = self._options
-        if reason:
+        is_catching_up = options.burst and self._scheduler.is_catching_up()
+        if retirement := options.retirement:
+            if not is_catching_up:  # the replacement fires no schedules, and would end the burst without their jobs
+                self._check_limits(retirement)
+            if retirement.has_begun:
+                self._stop_taking_jobs(f"its process retires, because {retirement.explanation}")
+        if self._is_draining:
             self._executor.release_waiting()
+        elif not options.burst:
+            return self.period
         self._executor.start_isolated()
-        if len(self._tracker) or (options.burst and self._scheduler.is_catching_up()):
+        # The job of a stuck handler stays claimed until the exit, so the exit cannot wait for it.
+        if is_catching_up or any(attempt.deferred_outcome is None for attempt in self._tracker.all()):
             return self.period
         started = time.monotonic()
-        if reason:
-            options.on_drained(reason)
-        elif quota <= 0:
-            self._stop_taking_jobs("recycled", f"it has reached --max-jobs {options.max_jobs}")
-        elif options.burst and not self._jobs_left():
-            self._stop_taking_jobs("finished", "no job is ready or running in its topics")
+        if self._is_draining:
+            options.on_drained()
+        elif not self._jobs_left():
+            self._stop_taking_jobs("no job is ready or running in its topics")
         # A large FIFO backlog makes _jobs_left() slow. Wait longer then, because other services share the connection.
         return self.period + min(time.monotonic() - started, 1.0)
 
-    def kill(self, attempt: Attempt) -> None:
-        """Have the process killed because the handler of *attempt* does not stop. Do nothing without a `killer`."""
-        killer = self._options.killer
-        if killer is None or killer.deadline is not None:
-            return
-        killer.deadline = time.monotonic() + killer.grace + KILL_MARGIN
-        self._executor.prepare_for_kill()
-        killer.request(killer.deadline)
-        claim = attempt.claim
-        extra = {"brooq_event": LogEvent.WORKER_KILLING.value, **claim_fields(claim)}
-        log.error("%s %s does not stop; killing the process after its other jobs", claim.topic, claim.id, extra=extra)
+    def _check_limits(self, retirement: Retirement) -> None:
+        has_used_quota = self._executor.has_used_quota()  # first, because the last job may exceed the memory too
+        if used := self._executor.exceeded_memory:
+            retirement.begin("max_memory", f"it uses {used / 1e6:.0f} MB of memory")
+        elif has_used_quota:
+            retirement.begin("max_jobs", f"it has reached --max-jobs {self._options.max_jobs}")
 
-    def time_to_kill(self) -> timedelta | None:
-        """Return how long handlers can still run in this process, or ``None`` if it is not going to be killed."""
-        killer = self._options.killer
-        if killer is None or killer.deadline is None:
-            return None
-        return timedelta(seconds=max(0.0, killer.deadline - time.monotonic()))
-
-    def _stop_taking_jobs(self, reason: StopReason, explanation: str) -> None:
-        if self._reason is None:
-            self._executor.stop_admitting()
-            self._reason = reason
-            if reason == "recycled":
-                self._options.recycling.set()
+    def _stop_taking_jobs(self, explanation: str) -> None:
+        self._executor.stop_admitting()
+        if not self._is_draining:
+            self._is_draining = True
+            self._mark_stopping()
             self.wake()
             extra = {"brooq_event": LogEvent.WORKER_DRAINING.value, "worker": self._tracker.worker}
             log.info("worker %s takes no more jobs: %s", self._tracker.worker, explanation, extra=extra)

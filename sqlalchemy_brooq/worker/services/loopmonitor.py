@@ -10,10 +10,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
-from sqlalchemy_brooq.util.compat import format_stack
+from sqlalchemy_brooq.util.compat import thread_frames
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.stacks import format_frames
 from sqlalchemy_brooq.worker.service import Service, ServiceHealth
 
 BLOCKED_AFTER: Final = 3.0
@@ -85,10 +86,7 @@ class LoopMonitor(Service):
             self.wake()
 
     def _log_blocked(self) -> None:
-        if self._loop.alive:
-            stack = format_stack(self._loop_thread_id).rstrip() or "  (unknown)"
-        else:
-            stack = "  (it has stopped)"
+        stack = format_frames(thread_frames(self._loop_thread_id)) if self._loop.alive else "  (it has stopped)"
         # The stack is part of the message, because line breaks in arguments are escaped.
         message = (
             "the event loop has been blocked for %.1f s; claiming no async jobs until it continues."

@@ -20,7 +20,6 @@ from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service, WorkerConnections
-from sqlalchemy_brooq.worker.services.autostop import AutoStop
 
 WATCHDOG_BUSY_INTERVAL: Final = 0.05
 """The longest time between two checks while handlers are running, in seconds."""
@@ -32,7 +31,7 @@ TRANSACTION_CHECK_INTERVAL: Final = 1.0
 A handler whose transaction cannot commit has the same time to end it, before its connection is aborted.
 """
 REACTION_TIME: Final = 0.5
-"""Seconds that an interrupted handler has to stop before its process is killed.
+"""Seconds that an interrupted handler has to stop before it counts as stuck.
 
 This matters if ``max_execution_timeout`` is equal or close to ``attempt_timeout``.
 """
@@ -49,7 +48,6 @@ class Watchdog(Service):
         connections: The worker's private connections.
         config: The queue's settings.
         handlers: The handlers by topic.
-        autostop: Kills the process, if time limits are hard.
         check_leases: Has the heartbeat look for lost leases.
     """
 
@@ -63,13 +61,12 @@ class Watchdog(Service):
         connections: WorkerConnections,
         config: Config,
         handlers: Mapping[str, Handler],
-        autostop: AutoStop,
         check_leases: Callable[[], None],
     ) -> None:
         super().__init__()
         self._check_leases = check_leases
         self._check_leases_at = 0.0
-        self._autostop = autostop
+        self._is_supervised = tracker.retirement is not None and tracker.retirement.is_supervised
         self._tracker = tracker
         self._executor = executor
         self._connections = connections
@@ -89,6 +86,8 @@ class Watchdog(Service):
                 self._tracker.on_lease_lost(attempt)
             elif now >= attempt.start_by and attempt.begin_settling_if_waiting():
                 self._tracker.settle(attempt, JOB_EXPIRED)
+            elif attempt.deferred_outcome and attempt not in self._executor.running():
+                self._tracker.settle_deferred(attempt)
             elif attempt.awaits_database:  # a chain may be committing without a slot
                 attempt.abort_if_stalled(self._lease)
         self._executor.release_overdue(now)
@@ -117,21 +116,28 @@ class Watchdog(Service):
             if elapsed >= CONNECT_TIMEOUT:
                 self._time_out_connecting(attempt, elapsed)
             return self.period
-        if attempt.interrupted_at is None:
+        if attempt.interrupted_at is None and attempt.stage is Stage.RUNNING:
             time_out(attempt, self._tracker.reporter)
         if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
             return remaining
         ignored_for = -remaining if attempt.interrupted_at is None else time.monotonic() - attempt.interrupted_at
-        if self._autostop.hard_limits and ignored_for < REACTION_TIME:
+        if self._is_supervised and ignored_for < REACTION_TIME:
             return self.period
-        limit = format_duration(options.max_execution_timeout)
-        cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-        has_abandoned = attempt.abandon(cause)
-        self._autostop.kill(attempt)
-        if has_abandoned:
-            attempt.disconnect()  # the retry may need the locks of this attempt's transaction
-            self._tracker.fail(attempt, cause, self._autostop.time_to_kill())
+        self._give_up(attempt)
         return self.period
+
+    def _give_up(self, attempt: Attempt) -> None:
+        """Fail an attempt that has exceeded its ``max_execution_timeout``, and have its process replaced."""
+        limit = format_duration(attempt.handler.options.max_execution_timeout)
+        cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
+        if self._is_supervised:
+            self._tracker.mark_stuck(attempt, str(cause))
+        if attempt.stage is not Stage.RUNNING:
+            return
+        stack = attempt.stack()  # before the interruption changes it
+        if attempt.abandon(cause):
+            attempt.disconnect()  # other transactions may be waiting for its locks
+            self._tracker.fail(attempt, cause, stack)
 
     def _check_transaction(self, attempt: Attempt, now: float) -> None:
         """End a transaction that can no longer commit, because the application may be waiting for its locks."""
@@ -159,17 +165,17 @@ class Watchdog(Service):
         if not has_disconnected and not attempt.hung:
             attempt.hung = True
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.is_abandoned)
-        # Do not kill the process if the lease ran out before the interruption, as during an outage: the job was not
-        # canceled, so its handler may run until its max_execution_timeout. Nor for a discarded thread, whose process is
-        # about to be replaced anyway: a kill would cut the other jobs short.
-        is_stuck = attempt.hung and attempt.is_abandoned and not attempt.discards_thread
-        if is_stuck and attempt.interrupted_at < attempt.lease_end:
-            self._autostop.kill(attempt)
+        # If the lease ran out before the interruption, as during an outage, the job was not canceled. Its handler may
+        # then run until its max_execution_timeout.
+        was_canceled = attempt.is_abandoned and attempt.interrupted_at < attempt.lease_end
+        if self._is_supervised and attempt.hung and was_canceled:
+            self._tracker.mark_stuck(attempt, "the handler ignores the cancellation of its job")
 
 
 def time_out(attempt: Attempt, reporter: EventReporter) -> None:
     """Interrupt and report an attempt that has exceeded its ``attempt_timeout``."""
     limit = format_timeout(attempt.handler.options.attempt_timeout)
     cause = AttemptTimeout(f"the attempt exceeded its attempt_timeout of {limit}")
+    stack = attempt.stack()  # before the interruption changes it
     if attempt.interrupt(cause):
-        reporter.timed_out(attempt.claim, attempt.handler.function, cause)
+        reporter.timed_out(attempt.claim, attempt.handler.function, cause, stack)

@@ -83,6 +83,17 @@ def test_application_gauges_are_labeled_by_process() -> None:
     assert samples["mood brooq_process=1 mood=good"] == 1
 
 
+def test_application_gauges_come_from_the_newer_process() -> None:
+    aggregator = MetricsAggregator(labeled=False)
+    aggregator.update(101, 0, worker_metrics())
+    aggregator.update(102, 0, worker_metrics(busy=2, heat=30.0))
+    aggregator.update(101, 0, worker_metrics(busy=1, heat=20.0))
+
+    samples = scrape(aggregator)
+
+    assert (samples["heat"], samples["brooq_busy"]) == (30.0, 3)
+
+
 def test_created_timestamps_are_dropped() -> None:
     aggregator = MetricsAggregator()
     aggregator.update(101, 0, worker_metrics(sold=2))

@@ -57,31 +57,6 @@ def test_sighup_replaces_workers_one_by_one(tmp_path: Path) -> None:
         assert sorted(supervisor.events("stopped")[3:]) == sorted(map(str, new))
 
 
-def test_recycling_is_healthy(tmp_path: Path) -> None:
-    code = """
-    settings(listen=["127.0.0.1", 0])["first"] or time.sleep(600)
-    ready()
-    send("recycled")
-    """
-    with RunningSupervisor(tmp_path, code, 1) as supervisor:
-        supervisor.pids("started", 2)
-
-        assert http_get(supervisor.url("/healthz"))[0] == 200
-        assert supervisor.end() == 0
-
-
-def test_kill_deadline_is_enforced(tmp_path: Path) -> None:
-    code = """
-    if settings()["first"]:
-        ready()
-        send("kill", at=time.monotonic())
-    serve()
-    """
-    with RunningSupervisor(tmp_path, code, 1) as supervisor:
-        assert not is_alive(supervisor.pids("started", 2)[0])
-        assert supervisor.end() == 0
-
-
 # -- starting and stopping
 
 
@@ -102,7 +77,7 @@ def test_worker_is_killed_after_grace_period(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_crash_loop_backs_off(tmp_path: Path) -> None:
+def test_failed_starts_back_off(tmp_path: Path) -> None:
     code = """
     if os.path.exists("broken"):
         os._exit(9)
@@ -114,7 +89,7 @@ def test_crash_loop_backs_off(tmp_path: Path) -> None:
         (tmp_path / "broken").touch()
         os.kill(supervisor.pids()[0], signal.SIGKILL)
         start = time.monotonic()
-        eventually(lambda: len(supervisor.events("started")) == 6)
+        eventually(lambda: len(supervisor.events("started")) == 7)
 
         # At least 0.15 + 0.3 + 0.6 + 0.6 s.
         assert time.monotonic() - start > 1.6
@@ -128,7 +103,7 @@ def test_crash_loop_backs_off(tmp_path: Path) -> None:
 def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path, failure: str) -> None:
     broken = f"if os.path.exists('broken'):\n    {failure.replace(chr(10), chr(10) + '    ')}\n"
     code = 2 if "2" in failure else 1
-    with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER, setup="parent.STABLE_UPTIME = 0") as supervisor:
+    with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER) as supervisor:
         supervisor.announcement()
         (tmp_path / "broken").touch()
         killed, other = supervisor.pids()

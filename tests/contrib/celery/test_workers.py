@@ -121,7 +121,7 @@ def test_kill_repeats_only_tasks_with_acks_late(app: Any, engine: Engine, tmp_pa
     worker = start("--pool", "mail", "--workers", "2", QUEUE_PREFETCH="5")
     eventually(lambda: calls(tmp_path) == ["early", "late"] and states(engine)[2] == "processing")
 
-    worker.end(signal.SIGKILL)
+    worker.kill()
     expire_leases(engine)
     start("--pool", "mail")
 
@@ -197,7 +197,7 @@ def test_task_that_keeps_killing_its_process_stops(
 ) -> None:
     app.send_task("crash")
     for _ in range(runs):
-        assert start(QUEUE_LEASE="1s", **limit).process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
+        assert start("--processes=0", QUEUE_LEASE="1s", **limit).process.wait(WAIT_TIMEOUT) == -signal.SIGKILL
     start(QUEUE_LEASE="1s", **limit)
 
     eventually(lambda: states(engine)[0] == "dead")

@@ -5,9 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
-import sys
 from collections import Counter
-from datetime import timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -19,7 +17,6 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql.burst import jobs_left
-from tests.support.commands import COMMAND
 from tests.support.graphs import chain
 from tests.support.pool_app import burst, serving_pid, start, start_waiting, states, wait_for
 from tests.support.processes import is_alive
@@ -125,7 +122,7 @@ def test_burst_without_a_supervisor_leaves_a_crashing_job_behind(engine: Engine)
     crash, unserved = add_jobs(engine, Job("crash"), Job("unserved"))
     lose_workers(engine, requeues=2)
     add_jobs(engine, Job("mail.send"))
-    with start(engine, "--burst", "--lease=10m") as worker:
+    with start(engine, "--burst", "--lease=10m", "--processes=0") as worker:
         assert worker.process.wait(WAIT_TIMEOUT) == 1
 
     assert count_by_state(engine) == {"pending": 2, "done": 1}
@@ -222,25 +219,6 @@ def test_leaking_handler_finishes_every_job_in_one_attempt(engine: Engine) -> No
 
 @pytest.mark.extended
 @pytest.mark.usefixtures("pool_app")
-def test_overrunning_handler_is_killed_before_its_retry(engine: Engine) -> None:
-    with start(engine, "--processes=1", "--workers=4", "--shutdown-grace=2s") as worker:
-        (quick, pid), (slow, _) = start_waiting(engine, "quick"), start_waiting(engine, "slow")
-        (overrun,) = add_jobs(engine, Job("overrun"))
-        failed = wait_for(engine, overrun, "failed")
-        Path("quick").touch()
-
-        assert failed["available_at"] - failed["updated_at"] > timedelta(seconds=4)
-        assert serving_pid(engine) != pid
-        assert not is_alive(pid)
-        assert not is_alive(int(Path("child").read_text()))
-        Path("slow").touch()
-        rows = [wait_for(engine, job_id, "done") for job_id in (quick, slow, overrun)]
-        assert [(row["attempts"], row["result"] == pid) for row in rows] == [(1, True), (1, False), (2, False)]
-        assert worker.end() == 0
-
-
-@pytest.mark.extended
-@pytest.mark.usefixtures("pool_app")
 @pytest.mark.parametrize("processes", [1, 2])
 def test_jobs_of_a_dead_process_are_requeued_at_once(engine: Engine, processes: int) -> None:
     with start(engine, f"--processes={processes}", "--lease=1h") as worker:
@@ -259,10 +237,7 @@ def test_jobs_of_a_dead_process_are_requeued_at_once(engine: Engine, processes: 
 @pytest.mark.usefixtures("pool_app")
 def test_job_gets_away_from_one_that_kills_its_process(engine: Engine) -> None:
     crash, healthy = add_jobs(engine, Job("crash"), Job("mail.send", {"seconds": 0.3}))
-    no_delay = "import sqlalchemy_brooq.cli.supervisor.parent as parent; parent.STABLE_UPTIME = 0"
-    worker_command = [*COMMAND, "run", "shop:queue", "--lease=3s"]
-    supervisor = (sys.executable, "-c", f"{no_delay}; parent.main({worker_command!r}, 1, None, None)")
-    with start(engine, command=supervisor, QUEUE_POLL_INTERVAL="50ms"):
+    with start(engine, "--lease=3s", QUEUE_POLL_INTERVAL="50ms"):
         assert wait_for(engine, healthy, "done")["requeues"] >= 2
         assert job_row(engine, crash)["state"] != "dead"
 
@@ -289,7 +264,8 @@ def test_handler_that_holds_the_gil_ends_dead(engine: Engine) -> None:
     with start(engine, "--processes=2", "--lease=2s", QUEUE_REAPER_PERIOD="200ms") as worker:
         wait_for(engine, frozen, "dead")
         assert serving_pid(engine)
-        eventually(lambda: worker.err.count("SIGKILL; replacing") >= 2)
+        eventually(lambda: worker.err.count("SIGKILL; restarting") >= 2)
+        assert " in freeze\n" in worker.err
         assert worker.end() == 0
 
 
@@ -310,6 +286,8 @@ def test_invalid_options(engine: Engine) -> None:
         ("--exclude-topic=emial", "'emial' matches none"),
         ("--exclude-topic=*", "no topic"),
         ("--reload", "--reload"),
+        ("--processes=0 --max-jobs=1", "--max-jobs needs a supervisor"),
+        ("--processes=0 --max-memory=1GB", "--max-memory needs a supervisor"),
         *((f"--max-memory={size}", f"got '{size}'") for size in ("300", "0MB", "1,5GB", "much")),
         *((f"--max-memory={size}", "only on the command line") for size in ("300M", "1.5GiB", "9kb")),
     ]:

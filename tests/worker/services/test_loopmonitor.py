@@ -77,7 +77,7 @@ async def block():
 """
 
 
-def test_worker_exits_if_a_hung_handler_blocks_the_loop(tmp_path: Path, engine: Engine) -> None:
+def test_process_is_replaced_if_a_hung_handler_blocks_the_loop(tmp_path: Path, engine: Engine) -> None:
     (tmp_path / "shop.py").write_text(BLOCKING_APPLICATION)
     add_jobs(engine, Job("block"))
     command = command_after("from sqlalchemy_brooq.worker.services import loopmonitor; loopmonitor.STUCK_AFTER = 1")
@@ -85,5 +85,5 @@ def test_worker_exits_if_a_hung_handler_blocks_the_loop(tmp_path: Path, engine: 
     with RunningWorker(
         "run", "shop:queue", cwd=tmp_path, command=command, DATABASE_URL=render_url(engine.url)
     ) as worker:
-        assert worker.process.wait(WAIT_TIMEOUT) == 1
+        eventually(lambda: "exited with code 1; restarting" in worker.err)
         assert "Error: a hung handler blocks the event loop" in worker.err

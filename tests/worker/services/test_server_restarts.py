@@ -56,12 +56,12 @@ def test_every_tick_has_one_job_despite_kills_and_a_restart(postgres_server: Loc
         with engine.begin() as holder:  # stops a worker between inserting a job and advancing the schedule
             holder.execute(text("LOCK brooq_schedule IN SHARE MODE"))
             waiting = f"{connected} WHERE wait_event_type = 'Lock'"
-            workers.pop(int(eventually(lambda: run_sql(engine, waiting))[0])).process.kill()
+            workers.pop(int(eventually(lambda: run_sql(engine, waiting))[0])).kill()
         wait_for_ticks()
         postgres_server.kill()
         postgres_server.start()
         wait_for_ticks()
-        workers[0].process.kill()
+        workers[0].kill()
         wait_for_ticks()
 
     assert gaps(fired(engine)) == {1}

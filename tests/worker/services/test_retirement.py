@@ -1,0 +1,130 @@
+"""With default options, a job that hangs or crashes takes neither the worker nor other jobs with it."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from sqlalchemy import Engine
+
+from sqlalchemy_brooq import Job
+from tests.support.pool_app import serving_pid, start, start_waiting, states, wait_for
+from tests.support.processes import ROOT, is_alive
+from tests.support.queues import add_jobs
+from tests.support.schedules import run_sql
+from tests.support.supervised_app import health, metrics
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+pytestmark = pytest.mark.usefixtures("pool_app")
+
+
+def test_stuck_handler_retires_its_process(engine: Engine) -> None:
+    with start(engine, "--shutdown-grace=0s", QUEUE_WATCHDOG_GRACE="100ms") as worker:
+        neighbour, pid = start_waiting(engine, "neighbour")
+        (stuck,) = add_jobs(engine, Job("overrun"))
+        eventually(lambda: "takes no more jobs" in worker.err)
+
+        assert health(worker)[0] == 200
+        assert serving_pid(engine) != pid
+        assert states(engine, [neighbour, stuck]) == ["processing", "processing"]
+        eventually(lambda: [health(worker)[1][key] for key in ("leases", "busy", "hung", "slots")] == [2, 2, 1, 2])
+        eventually(lambda: sorted(run_sql(engine, "SELECT slots FROM brooq_worker")) == [0, 2])  # one is stopping
+
+        Path("neighbour").touch()
+        assert wait_for(engine, neighbour, "done")["result"] == pid
+        retried = wait_for(engine, stuck, "done")
+        assert (retried["attempts"], retried["requeues"]) == (2, 0)
+        assert "child.wait()" in str(retried["errors"])
+        assert "child.wait()" in worker.err.partition("stuck: ")[0]  # in the warning at attempt_timeout
+        eventually(lambda: not is_alive(int(Path("child").read_text())))
+        assert worker.end() == 0
+
+
+@pytest.mark.extended
+def test_failure_is_written_when_the_stuck_call_returns(engine: Engine) -> None:
+    with start(engine) as worker:
+        neighbour, _ = start_waiting(engine, "neighbour")
+        (stuck,) = add_jobs(engine, Job("late", {"name": "answer"}))
+        eventually(lambda: "takes no more jobs" in worker.err)
+        Path("answer").touch()
+
+        assert wait_for(engine, stuck, "done")["attempts"] == 2
+        assert states(engine, [neighbour]) == ["processing"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("blocks", "line"), [(False, "await asyncio.sleep(600)"), (True, "time.sleep(600)")])
+def test_stuck_last_attempt_is_dead_at_once_with_its_stack(engine: Engine, blocks: bool, line: str) -> None:
+    with start(engine):
+        neighbour, _ = start_waiting(engine, "neighbour")
+        (stuck,) = add_jobs(engine, Job("stubborn", {"blocks": blocks}))
+
+        errors = str(wait_for(engine, stuck, "dead")["errors"])
+        assert line in errors
+        assert "runner.py" not in errors
+        assert states(engine, [neighbour]) == ["processing"]
+
+
+@pytest.mark.extended
+def test_sigterm_gives_a_retiring_process_the_grace_period(engine: Engine) -> None:
+    with start(engine, "--shutdown-grace=0s") as worker:
+        neighbour, _ = start_waiting(engine, "neighbour")
+        (stuck,) = add_jobs(engine, Job("overrun"))
+        eventually(lambda: "takes no more jobs" in worker.err)
+
+        assert worker.end(timeout=WAIT_TIMEOUT) == 1
+    assert states(engine, [neighbour, stuck]) == ["pending", "failed"]
+
+
+@pytest.mark.extended
+def test_job_with_steps_moves_at_its_next_step(engine: Engine) -> None:
+    workflow, _ = add_jobs(engine, Job("two_steps"), Job("overrun"))
+    with start(engine) as worker:
+        eventually(lambda: "takes no more jobs" in worker.err)
+        Path("first").touch()
+
+        first_pid, second_pid = wait_for(engine, workflow, "done")["result"]
+        assert first_pid != second_pid
+
+
+@pytest.mark.extended
+def test_max_jobs_does_not_wait_for_a_long_job(engine: Engine) -> None:
+    with start(engine, "--max-jobs=2") as worker:
+        long, pid = start_waiting(engine, "long")
+
+        assert serving_pid(engine) == pid
+        assert serving_pid(engine) != pid
+        assert states(engine, [long]) == ["processing"]
+        assert "it has reached --max-jobs 2" in worker.err
+
+
+def test_crash_says_where_and_is_counted(engine: Engine) -> None:
+    (job_id,) = add_jobs(engine, Job("segfault"))
+    with start(engine, "--log-format=json", "--lease=1h") as worker:
+        wait_for(engine, job_id, "done")
+
+        assert " in segfault\n" in worker.err
+        (record,) = (json.loads(line) for line in worker.err.splitlines() if "ProcessCrashed" in line)
+        assert (record["level"].upper(), "SIGSEGV" in record["message"]) == ("ERROR", True)
+        assert metrics(worker)["brooq_process_restarts_total"] == 1
+        eventually(lambda: "process_start_time_seconds" in metrics(worker))  # without a label
+        assert health(worker)[1]["worker"] == job_row(engine, job_id)["locked_by"]
+
+
+def test_workers_load_the_sitecustomize_of_the_command(engine: Engine, tmp_path: Path) -> None:
+    hooks = tmp_path / "hooks"
+    hooks.mkdir()
+    forget_itself = "os.environ['PYTHONPATH'] = os.environ['PYTHONPATH'].partition(':')[2]"
+    (hooks / "sitecustomize.py").write_text(f"import os\n{forget_itself}\nos.mkdir(f'loaded in {{os.getpid()}}')")
+    with start(engine, PYTHONPATH=f"{hooks}:{ROOT}") as worker:
+        pid = serving_pid(engine)
+
+        assert pid != worker.process.pid
+        assert Path(f"loaded in {pid}").exists()
+
+
+@pytest.mark.extended
+def test_no_processes_runs_jobs_in_the_command(engine: Engine) -> None:
+    with start(engine, "--processes=0") as worker:
+        assert serving_pid(engine) == worker.process.pid
