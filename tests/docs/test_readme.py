@@ -1,4 +1,4 @@
-"""The example in the README runs."""
+"""The examples in the README run."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ from tests.support.doc_pages import run_page
 from tests.support.processes import ROOT
 
 
-def test_readme_example_runs_its_task(request: pytest.FixtureRequest) -> None:
+def test_readme_examples_run_their_jobs(request: pytest.FixtureRequest) -> None:
     run_page(ROOT / "README.md", request)

@@ -10,7 +10,7 @@ The language of a block decides what happens:
     Each line is a command that must succeed, unless it ends with ``# fails``. ``brooq-worker run``,
     ``brooq-worker web``, ``uvicorn`` and ``flask run`` run in the background until the next one starts or the page
     ends. Servers use a free port, which is substituted in later commands. ``brooq-worker dev`` does the same,
-    and later shell blocks use its database.
+    and later shell blocks use its database until they export another ``DATABASE_URL``.
 ``sql``
     Executed. A SELECT is repeated until its result matches.
 ``text``
@@ -119,7 +119,7 @@ class PageRunner:
 
     def __init__(self, directory: Path, database: URL, timeout: float = 30.0, path: Iterable[Path] = (ROOT,)) -> None:
         self._directory = directory
-        self._database = database
+        self._database = self._page_database = database
         self._timeout = timeout
         self._url = render_url(database)
         self._python_path = ":".join(map(str, path))
@@ -187,7 +187,7 @@ class PageRunner:
                     continue
                 case ["export", given] if given.startswith("DATABASE_URL="):
                     options = make_url(given.partition("=")[2]).query  # the rest is the reader's own server
-                    self._database = self._database.update_query_dict(options)
+                    self._database = self._page_database.update_query_dict(options)
                     self._url = render_url(self._database)
                 case ["brooq-worker", "run", *arguments] if not {"--help", "--burst"} & set(arguments):
                     self._start_worker(arguments)
