@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 from sqlalchemy import URL, Engine, create_engine, text
 
+from sqlalchemy_brooq import pause
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql import claim as claim_sql
@@ -67,6 +68,14 @@ def test_scheduled_jobs_and_other_topics_are_not_claimed(engine: Engine, store: 
     add_jobs(engine, Job("t", delay="1h"), Job("other"))
 
     assert claim(store, 10) == []
+
+
+def test_topic_that_is_paused_after_the_search_is_not_claimed(engine: Engine, store: JobStore) -> None:
+    add_jobs(engine, Job("t"))
+    with engine.begin() as connection:
+        pause(connection, "t")
+
+    assert claim(store) == []
 
 
 def test_claim_and_settle_ignore_key_share_lock(engine: Engine, store: JobStore) -> None:
