@@ -81,7 +81,17 @@ def measure(
         specs += PEERS
     repeat = repeat or (1 if quick else 3)
     scale = scale or (QUICK_SCALE if quick else 1.0)
-    _run([Plan(name, specs, repeat, cases, scale) for name in only or SCENARIOS], url, output)
+    plans = [Plan(name, specs, repeat, cases, scale) for name in only or SCENARIOS]
+    empty = [plan.scenario for plan in plans if not plan.measurements()]
+    if empty and (only or len(empty) == len(plans)):
+        raise click.UsageError("\n".join(map(_explain_empty_selection, empty)))
+    _run(plans, url, output)
+
+
+def _explain_empty_selection(scenario: str) -> str:
+    contestants = ", ".join(PUBLISHED_PLANS[scenario].contestants)
+    cases = ", ".join(repr(case.name) for case in SCENARIOS[scenario].cases)
+    return f"nothing to measure in {scenario}: choose --contestant from {contestants}, and --case from {cases}"
 
 
 @main.command()

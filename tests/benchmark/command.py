@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from typing import Final
 
 from sqlalchemy import create_engine
@@ -45,14 +44,6 @@ def run_worker(factory: str, database: Database, **variables: str) -> Iterator[s
             with suppress(subprocess.TimeoutExpired):
                 process.wait(EXIT_TIMEOUT)
             process.kill()
-
-
-def resident_mb(pid: int) -> float:
-    """Return the resident set size of a process. Linux only."""
-    pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    if not pages:
-        raise RuntimeError("the worker has exited")
-    return pages * os.sysconf("SC_PAGE_SIZE") / 2**20
 
 
 def queue_with_all_services() -> brooq.Queue:

@@ -1,21 +1,17 @@
-"""Measures the application on one queue from the outside: by the rows that its jobs write, and by ``/proc``."""
+"""Measures the application on one queue from the outside: by the rows that its jobs write, and by its CPU time."""
 
 from __future__ import annotations
 
-import math
 import os
 import re
 import shutil
-import signal
 import socket
 import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager, suppress
-from pathlib import Path
+from contextlib import ExitStack, closing, contextmanager
 from typing import Final, cast
 from unittest.mock import patch
 
@@ -25,6 +21,7 @@ from tests.benchmark import proxy
 from tests.benchmark.applications import DATABASE_VARIABLE, REDIS_VARIABLE, ROUND_TRIP_MS
 from tests.benchmark.child import ROOT, run_task
 from tests.benchmark.contestants.applications import Application
+from tests.benchmark.processes import cpu_seconds, kill_tree, postmaster
 from tests.benchmark.server import Database
 from tests.benchmark.tasks import EnqueueSingle
 from tests.benchmark.trial import DRAIN_TIMEOUT, WAIT_TIMEOUT, Metrics, Trial, percentiles, temporary_progress
@@ -64,8 +61,8 @@ class Service:
             raise RuntimeError(f"{'exited' if has_exited else 'timed out'}: {output}")
 
     def close(self) -> None:
-        with self._process, self._output, suppress(ProcessLookupError):
-            os.killpg(self.pid, signal.SIGKILL)
+        with self._process, self._output:
+            kill_tree(self.pid)
 
 
 def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
@@ -78,7 +75,8 @@ def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
     count = trial.scaled(application.jobs, minimum=200)
     with ExitStack() as stack:
         database = stack.enter_context(trial.database({} if application.uses_redis else {"ready": count}))
-        servers = [_postmaster(database)]
+        observer = database.connection.info.backend_pid
+        servers = [postmaster(observer)]
         urls = {DATABASE_VARIABLE: database.url}
         if application.uses_redis:
             servers.append(stack.enter_context(_run_redis()).pid)
@@ -90,11 +88,11 @@ def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
         commands = application.concurrent_commands if concurrent else 1
         workers = [stack.enter_context(closing(Service(command, variables))) for _ in range(commands)]
 
-        observer, roots = database.connection.info.backend_pid, [*servers, *(worker.pid for worker in workers)]
+        roots = [*servers, *(worker.pid for worker in workers)]
         first = _wait_for_rows(database, workers, round(count * WARMUP_SHARE))
-        started, before = time.monotonic(), _cpu_seconds(roots, observer)
+        started, before = time.monotonic(), [cpu_seconds(root, observer) for root in roots]
         _wait_for_rows(database, workers, count)
-        seconds, after = time.monotonic() - started, _cpu_seconds(roots, observer)
+        seconds, after = time.monotonic() - started, [cpu_seconds(root, observer) for root in roots]
         if database.has_rows("SELECT FROM entry GROUP BY number HAVING count(*) > 1"):
             raise RuntimeError("a job ran twice")
 
@@ -176,34 +174,3 @@ def _unused_port() -> int:
 def _is_listening(port: int) -> bool:
     with socket.socket() as client:
         return client.connect_ex(("127.0.0.1", port)) == 0
-
-
-def _postmaster(database: Database) -> int:
-    """Return the ID of PostgreSQL's main process, or 0 if it is not visible from here."""
-    with suppress(OSError):
-        name, fields = _read_stat(database.connection.info.backend_pid)
-        if name == "postgres":
-            return int(fields[1])
-    return 0
-
-
-def _cpu_seconds(roots: Sequence[int], excluded: int) -> list[float]:
-    """Return the CPU time of each process and its descendants, including those that have exited; NaN if unknown."""
-    ticks: dict[int, int] = {}
-    children: defaultdict[int, list[int]] = defaultdict(list)
-    for pid in (int(path.name) for path in Path("/proc").glob("[0-9]*")):
-        with suppress(OSError):
-            _, fields = _read_stat(pid)
-            ticks[pid] = 0 if pid == excluded else sum(map(int, fields[11:15]))  # utime, stime, cutime, cstime
-            children[int(fields[1])].append(pid)
-
-    def total(pid: int) -> int:
-        return ticks[pid] + sum(map(total, children[pid]))
-
-    return [total(root) / os.sysconf("SC_CLK_TCK") if root in ticks else math.nan for root in roots]
-
-
-def _read_stat(pid: int) -> tuple[str, list[str]]:
-    """Return the name of a process, and the fields that follow it in ``/proc/PID/stat``."""
-    head, _, tail = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")
-    return head.partition("(")[2], tail.split()

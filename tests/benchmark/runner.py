@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import product
 from typing import Final
 
-from tests.benchmark.contestants import load_contestant
+from tests.benchmark.contestants import Contestant, load_contestant
 from tests.benchmark.contestants.applications import APPLICATIONS
 from tests.benchmark.scenarios import SCENARIOS, Case
 from tests.benchmark.server import Server
@@ -54,13 +54,19 @@ class Plan:
     cases: Sequence[str] = ()
     scale: float = 1.0
 
-    def run(self, server: Server, repetition: int) -> Iterator[Result]:
-        """Take the measurements of one repetition, continuing after failures."""
+    def measurements(self) -> list[tuple[Case, Contestant]]:
+        """Pair each selected case with each contestant that the scenario applies to."""
         scenario = SCENARIOS[self.scenario]
         cases = [case for case in scenario.cases if not self.cases or any(part in case.name for part in self.cases)]
-        for case, contestant in product(cases, map(load_contestant, self.contestants)):
-            if contestant.kind in scenario.kinds:
-                yield self._measure(Trial(server, contestant, self.scale), case, repetition)
+        contestants = map(load_contestant, self.contestants)
+        return [
+            (case, contestant) for case, contestant in product(cases, contestants) if contestant.kind in scenario.kinds
+        ]
+
+    def run(self, server: Server, repetition: int) -> Iterator[Result]:
+        """Take the measurements of one repetition, continuing after failures."""
+        for case, contestant in self.measurements():
+            yield self._measure(Trial(server, contestant, self.scale), case, repetition)
 
     def _measure(self, trial: Trial, case: Case, repetition: int) -> Result:
         scenario = SCENARIOS[self.scenario]

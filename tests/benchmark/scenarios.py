@@ -12,8 +12,9 @@ from sqlalchemy import Engine, create_engine
 
 from tests.benchmark import comparison, orm
 from tests.benchmark.applications import CONCURRENCY, ROUND_TRIP_MS, TASKS
-from tests.benchmark.command import resident_mb, run_worker
+from tests.benchmark.command import run_worker
 from tests.benchmark.contestants import Kind
+from tests.benchmark.processes import resident_mb
 from tests.benchmark.tasks import JOBS_PER_BATCH, EnqueueBulk, EnqueueSingle
 from tests.benchmark.trial import WORK_STATEMENT, Metrics, Trial
 

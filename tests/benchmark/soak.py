@@ -20,7 +20,8 @@ from sqlalchemy import create_engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from tests.benchmark.command import URL_VARIABLE, resident_mb, run_worker
+from tests.benchmark.command import URL_VARIABLE, run_worker
+from tests.benchmark.processes import resident_mb
 from tests.benchmark.report import format_row
 from tests.benchmark.server import Database
 from tests.benchmark.tasks import TOPIC

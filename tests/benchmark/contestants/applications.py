@@ -41,13 +41,14 @@ class ApplicationSpec:
     jobs: int = 2_000
     """The size of a backlog that takes a few seconds."""
     concurrent_commands: int = 1
-    """How often the command is started with `concurrent_options`, if it cannot start several processes itself."""
+    """How often the command is started with `concurrent_options`."""
     has_pickup: bool = True
 
 
 _BROOQ: Final = "sqlalchemy_brooq run {module}:queue --listen off --log-level warning"
 _PER_PROCESS: Final = CONCURRENCY // CORES
-_BROOQ_OPTIONS: Final = f"--processes {CORES} --workers {_PER_PROCESS}"
+_BROOQ_OPTIONS: Final = f"--workers {_PER_PROCESS}"
+"""For one command per core. With ``--processes``, the second process would load while the first is being timed."""
 _EXACTLY_ONCE: Final = "The job's writes and its outcome are one commit, so they happen exactly once."
 _AT_LEAST_ONCE: Final = "At least once: a crash after the job's commit repeats it."
 
@@ -70,6 +71,7 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         _BROOQ_OPTIONS,
         "1 process with 2 threads",
         _EXACTLY_ONCE,
+        concurrent_commands=CORES,
     ),
     "brooq-plain": ApplicationSpec(
         "brooq, own session",
@@ -80,6 +82,7 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "1 process with 2 threads",
         _AT_LEAST_ONCE,
         variant="plain",
+        concurrent_commands=CORES,
     ),
     "pgqueuer": ApplicationSpec(
         "PgQueuer",
@@ -124,6 +127,7 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "1 process with 2 threads",
         "A task that has started does not run again: after a crash, its job is `dead`. No result is stored.",
         jobs=1_200,
+        concurrent_commands=CORES,
     ),
     "dramatiq": ApplicationSpec(
         "Dramatiq, Redis",

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import gc
 import html
-import os
 import re
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from statistics import median
 from typing import Final
 
@@ -18,6 +16,7 @@ from sqlalchemy import Engine, create_engine
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.web import Role, create_app
 from tests.benchmark.features import FeatureTrial, Figure, scenario
+from tests.benchmark.processes import cpu_seconds, postmaster
 from tests.benchmark.server import Database
 
 JOBS: Final = 1_000_000
@@ -114,21 +113,6 @@ def _time_first_load(engine: Engine, path: str) -> float:
     return (time.perf_counter() - started) * 1000
 
 
-def _server_cpu_seconds(database: Database) -> float:
-    """Return the CPU time of all processes of the local server, including parallel workers that have exited."""
-
-    def read_stat(process: Path) -> list[str]:
-        try:
-            return (process / "stat").read_text().rpartition(")")[2].split()
-        except OSError:
-            return ["", ""]
-
-    postmaster = read_stat(Path(f"/proc/{database.connection.info.backend_pid}"))[1]
-    stats = {process.name: read_stat(process) for process in Path("/proc").glob("[0-9]*")}
-    ticks = sum(int(field) for pid, stat in stats.items() if postmaster in (pid, stat[1]) for field in stat[11:15])
-    return ticks / os.sysconf("SC_CLK_TCK")
-
-
 def _watch(database: Database, client: FlaskClient, paths: list[str], seconds: int) -> float:
     """Refresh the live sections of *paths* as a browser does. Return the share of a core that the server has used."""
     sections = [section for path in paths for section in _LIVE_SECTION.findall(_get(client, path))]
@@ -137,11 +121,12 @@ def _watch(database: Database, client: FlaskClient, paths: list[str], seconds: i
         for interval, url in sections
         for number in range(1, int(seconds / float(interval)) + 1)
     )
-    cpu_before, started = _server_cpu_seconds(database), time.monotonic()
+    server = postmaster(database.connection.info.backend_pid)
+    cpu_before, started = cpu_seconds(server), time.monotonic()
     for due, url in requests:
         time.sleep(max(started + due - time.monotonic(), 0))
         _get(client, url)
-    return (_server_cpu_seconds(database) - cpu_before) / seconds
+    return (cpu_seconds(server) - cpu_before) / seconds
 
 
 def measure(database: Database, repeat: int, seconds: int) -> Iterator[Figure]:
