@@ -6,11 +6,13 @@ import argparse
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from dataclasses import asdict, fields
 from pathlib import Path
 
 from tests.chaos.pool import WORKER_KINDS
 from tests.chaos.run import Plan, Report, run
+from tests.chaos.supervised import SupervisedReport, run_supervised
 from tests.chaos.workload import LEASE_SECONDS, SLOTS
 
 
@@ -28,11 +30,13 @@ def main() -> int:
         if arguments.logs:
             arguments.logs.mkdir(parents=True, exist_ok=True)
         report = run(plan, arguments.logs or Path(directory))
-    sys.stdout.write("\n".join(format_report(report)) + "\n")
-    return 1 if report.violations else 0
+        with redirect_stdout(None):  # the worker's log would bury the report
+            supervised = run_supervised(arguments.logs or Path(directory))
+    sys.stdout.write("\n".join(format_report(report, supervised)) + "\n")
+    return 1 if report.violations or supervised.violations else 0
 
 
-def format_report(report: Report) -> Iterator[str]:
+def format_report(report: Report, supervised: SupervisedReport) -> Iterator[str]:
     plan, faults, audit = report.plan, report.faults, report.audit
     workers = len(WORKER_KINDS)
     yield f"load        {audit.jobs} jobs and {audit.follow_ups} follow-ups in {report.duration:.0f} s"
@@ -51,9 +55,10 @@ def format_report(report: Report) -> Iterator[str]:
     yield f"            {audit.repeated_external} jobs repeated an at-least-once effect"
     yield f"            {report.producer_retries} producer transactions retried"
     yield f"            {report.connect_failures} workers could not connect at startup"
+    yield f"supervised  {supervised.jobs} jobs in {supervised.processes} processes, with hangs, crashes and an outage"
     yield f"lost        {report.lost}"
     yield f"duplicated  {audit.duplicated}"
-    yield from (f"violation   {count} {name}" for name, count in report.violations.items())
+    yield from (f"violation   {count} {name}" for name, count in (report.violations | supervised.violations).items())
     yield from report.crashes
 
 
