@@ -167,7 +167,8 @@ class Watchdog(Service):
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.is_abandoned)
         # If the lease ran out before the interruption, as during an outage, the job was not canceled. Its handler may
         # then run until its max_execution_timeout.
-        was_canceled = attempt.is_abandoned and attempt.interrupted_at < attempt.lease_end
+        is_lost = attempt.is_abandoned and attempt.stage is Stage.FINISHED and attempt.outcome is None
+        was_canceled = is_lost and attempt.interrupted_at < attempt.lease_end
         if self._is_supervised and attempt.hung and was_canceled:
             self._tracker.mark_stuck(attempt, "the handler ignores the cancellation of its job")
 
