@@ -76,7 +76,8 @@ class Queue:
         config: The settings; ``Config()`` by default.
         session_factory: Creates the sessions for transactional handlers and `begin`: a ``sessionmaker`` for an
             ``Engine``, an ``async_sessionmaker`` for an ``AsyncEngine``, or a session class. By default, sessions have
-            the class with which transactional handlers annotate them, such as SQLModel's ``Session``.
+            the class with which transactional handlers annotate them, such as SQLModel's ``Session``. With a scoped
+            session, transactional handlers get its current session, and `begin` a new one.
         metrics_registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
             driver, the default copies its URL, ``connect_args`` and event listeners; starting raises `LifecycleError`
@@ -318,7 +319,7 @@ class Queue:
     def middleware(self, function: Any = None, /, *, topics: TopicLike = "*", outermost: bool = False) -> Any:
         """Decorate a generator function that wraps each attempt. The first one registered is outermost.
 
-        It runs in the handler's thread or asyncio task, outside the transaction of a transactional handler. The
+        It runs in the handler's thread or asyncio task, and ends after the commit of a transactional handler. The
         handler's exception is raised at the ``yield``. Middleware can replace it, unless it is an interruption or a
         sleep, but cannot suppress it.
 

@@ -98,7 +98,7 @@ def check_out(engine: Engine, ping_timeout: SocketTimeout | None = None) -> Conn
             connection.close()
             connection = _connect(engine)
         is_exclusive = isinstance(engine.pool, QueuePool) or type(engine.pool) is NullPool  # not a StaticPool, say
-        if is_exclusive and not _is_idle(connection.connection.driver_connection):
+        if is_exclusive and not is_idle(connection.connection.driver_connection):
             # A pool listener that runs SET leaves a transaction open, in which the isolation level cannot be changed.
             connection.connection.commit()
     except BaseException:
@@ -144,7 +144,7 @@ def _ping(connection: Connection) -> None:
     connection.dialect.do_ping(dbapi_connection)
 
 
-def _is_idle(driver_connection: Any) -> bool:
+def is_idle(driver_connection: Any) -> bool:
     """Return whether the driver reports that no transaction is open."""
     if hasattr(driver_connection, "is_in_transaction"):  # asyncpg
         return not driver_connection.is_in_transaction()

@@ -11,7 +11,7 @@ from typing import Any, Final
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DBAPIError
 
-from sqlalchemy_brooq.db.connecting import check_out, limit_connect, reconnect_delays
+from sqlalchemy_brooq.db.connecting import check_out, is_idle, limit_connect, reconnect_delays
 from sqlalchemy_brooq.db.errors import format_error, may_connect_later, standard_errors
 from sqlalchemy_brooq.db.sockets import SocketTimeout, abort_after
 from sqlalchemy_brooq.util.compat import has_application_listener
@@ -52,6 +52,13 @@ def short_transaction(engine: Engine, timeout: SocketTimeout | None = None) -> I
 def is_autocommit(connection: Connection) -> bool:
     """Return whether the driver commits each statement of *connection*. SQLAlchemy tracks a transaction even then."""
     return bool(getattr(connection.connection.dbapi_connection, "autocommit", False))
+
+
+def begin_on_server(connection: Connection) -> None:
+    """Make the driver send its ``BEGIN``, if it has not yet. Until then, asyncpg's own methods commit at once."""
+    with standard_errors(connection.dialect), contextlib.closing(connection.connection.cursor()) as cursor:
+        if is_idle(connection.connection.driver_connection):
+            cursor.execute("SHOW transaction_isolation")  # after a query, SET TRANSACTION would be refused
 
 
 @contextlib.contextmanager

@@ -34,6 +34,7 @@ from sqlalchemy_brooq.testing.savepoints import (
     SharedPool,
     VirtualConnection,
 )
+from sqlalchemy_brooq.testing.sessions import release_sessions
 from sqlalchemy_brooq.util.compat import in_greenlet, shard_router, wrap_connection
 from sqlalchemy_brooq.util.platforms import new_event_loop
 from sqlalchemy_brooq.worker.execution.eventloop import running_loop
@@ -70,6 +71,8 @@ def rolled_back(queue: Queue, *engines: AnyEngine) -> Iterator[Session]:
         if isinstance(engine, AsyncEngine):
             connection.detach()  # it would otherwise stay open in a pool that nobody disposes of
         shared, routes = _begin_test([engine, *engines], connection)
+        if not isinstance(connection.connection.dbapi_connection, VirtualConnection):  # not nested in another block
+            routes.callback(release_sessions, shared)
         # Discard the writes before the session closes, so that its rollback has nothing to warn about.
         with routes, session_class(sync_engine(engine)) as session, shared.discard_writes():
             schedules.declared[session] = queue_state(queue).registry.schedules
@@ -147,6 +150,7 @@ def route_engines(engines: Iterable[AnyEngine], connection: Connection) -> tuple
     """
     shared = _share_connection(connection)
     with ExitStack() as stack:
+        stack.enter_context(patch.object(shared, "is_routed", new=True))
         stack.enter_context(patch.object(QueueState, "engine_for_sync_call", _engine_for_sync_call))
         for engine in map(sync_engine, engines):
             if isinstance(engine.pool, SharedPool) and engine.pool.shared is shared:
@@ -197,7 +201,7 @@ def _share_connection(connection: Connection) -> SharedConnection:
             "the test's session is in autocommit mode and cannot be rolled back: bind it to"
             ' engine.execution_options(isolation_level="READ COMMITTED")'
         )
-    return SharedConnection(driver)
+    return SharedConnection(connection)
 
 
 def _check_driver(engine: Engine, connection: Connection) -> None:

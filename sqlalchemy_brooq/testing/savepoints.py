@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
-from sqlalchemy import Engine, NullPool, PoolProxiedConnection
+from sqlalchemy import Connection, Engine, NullPool, PoolProxiedConnection
+from sqlalchemy.exc import DontWrapMixin
 
 from sqlalchemy_brooq.db.engines import probed_dialect
 from sqlalchemy_brooq.db.settings import CHECKS_CLIENT
@@ -48,6 +49,10 @@ class WorkerCrashed(BaseException):
     """Simulates the death of the worker process. The test helpers catch it, so it never reaches the test."""
 
 
+class _TestEndedError(LifecycleError, DontWrapMixin):
+    """A virtual connection was used after its test. SQLAlchemy would wrap a plain error in a ``StatementError``."""
+
+
 @dataclass(eq=False)
 class _Savepoint:
     """The savepoint that stands for one transaction of a virtual connection."""
@@ -70,11 +75,16 @@ class SharedConnection:
     """The connection of a test, and the open savepoints in its transaction.
 
     Args:
-        driver: The DBAPI connection.
+        connection: The real connection.
     """
 
-    def __init__(self, driver: Any) -> None:
-        self.driver = driver
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.is_routed = False
+        """Whether engines still hand out virtual connections for this connection."""
+        self.driver: Any = connection.connection.dbapi_connection
+        self.commits = 0
+        """How many transactions of virtual connections have ended without undoing anything."""
         self.crashed = False
         """Whether statements are rejected because the worker has crashed."""
         self.older = OlderJobs()
@@ -83,6 +93,11 @@ class SharedConnection:
         self._stack: list[_Savepoint] = []
         self._lock = threading.RLock()
         """Keeps the stack in step with the server when the application uses threads."""
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the test is over, and its connection is back in the pool."""
+        return not self.is_routed and self._connection.closed
 
     def savepoint(self) -> _Savepoint:
         """Create a savepoint.
@@ -159,6 +174,7 @@ class SharedConnection:
             if savepoint.discarded:
                 raise LifecycleError(_DISCARDED_MESSAGE)
             savepoint.committed = True
+            self.commits += 1
             releasable = list(itertools.takewhile(lambda each: each.committed, reversed(self._stack)))
             if not releasable:
                 return
@@ -229,7 +245,7 @@ class VirtualConnection:
 
     def cursor(self, *args: Any, **kwargs: Any) -> Any:
         """Return a cursor of the shared connection, within this connection's transaction."""
-        self._raise_if_crashed()
+        self._check_usable()
         if self.autocommit:
             self.commit()
         self.begin()
@@ -261,7 +277,7 @@ class VirtualConnection:
 
     def commit(self) -> None:
         """Commit: release the savepoint."""
-        self._raise_if_crashed()
+        self._check_usable()
         savepoint, self._savepoint = self._savepoint, None
         if savepoint is not None:
             self.shared.commit(savepoint)
@@ -292,9 +308,14 @@ class VirtualConnection:
         # A cursor that was not used through SQLAlchemy may have written anything.
         return not self._has_written and self._untracked_cursors <= 0
 
-    def _raise_if_crashed(self) -> None:
+    def _check_usable(self) -> None:
         if self.shared.crashed:
             raise WorkerCrashed
+        if self.shared.has_ended:
+            raise _TestEndedError(
+                "this connection belongs to the transaction of a test that has ended, so nothing would be saved:"
+                " call close() on its session or connection at the end of each test"
+            )
 
 
 class SharedPool(NullPool):

@@ -6,7 +6,7 @@ still holds, because that connection has the session's execution options, and th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import groupby
@@ -36,6 +36,12 @@ _warned: Final[WeakSet[Dialect]] = WeakSet()
 def is_running(target: Session | Connection) -> TypeGuard[Session]:
     """Return whether *target* is a session that is calling its ``after_commit`` listeners."""
     return isinstance(target, Session) and _COMMITTED in vars(target)
+
+
+def session_connections(session: Session) -> Mapping[Engine, Connection]:
+    """Return the connections that the current transaction of *session* has used, by engine."""
+    connections: Mapping[Engine, Connection] = vars(session).get(_CONNECTIONS, {})
+    return connections
 
 
 def add(session: Session, job: Job) -> None:
@@ -71,7 +77,7 @@ def _get_bind(session: Session, job: Job) -> Engine | Connection:
 @contextmanager
 def _connect(session: Session, bind: Engine | Connection) -> Iterator[Connection]:
     with ExitStack() as stack:
-        connection = bind if isinstance(bind, Connection) else vars(session).get(_CONNECTIONS, {}).get(bind)
+        connection = bind if isinstance(bind, Connection) else session_connections(session).get(bind)
         if connection is None or connection.closed:
             connection = stack.enter_context(bind.engine.connect())
             connection.execution_options(**getattr(session, "execution_options", {}))  # since SQLAlchemy 2.1
