@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from inspect import Parameter
 from typing import Any
 from uuid import UUID
@@ -84,12 +84,13 @@ class Parameters:
         except TypeError as error:
             raise self._call_error(str(error)) from None
         extra = arguments.pop(self._kwargs, {})
-        for name in extra:
-            if self._find_codec(name) is None:
-                raise self._call_error(f"got an unexpected keyword argument {name!r}{suggest(name, self.names)}")
-        if missing := self.required.difference(arguments, extra):
-            raise self._call_error(f"missing the argument {min(missing)!r}")
+        self._check_names([*arguments, *extra])
         return dict(**arguments, **extra)
+
+    def bind_by_name(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Like `bind`, for the payload of a schedule, in which even positional-only arguments have names."""
+        self._check_names(given)
+        return dict(given)
 
     def convert(self, given: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the payload, and the *given* arguments as values of their annotations, or raise `PayloadError`."""
@@ -153,6 +154,13 @@ class Parameters:
 
         vars(call)["__signature__"] = self._call_signature  # the registry looks for session classes in it
         return call
+
+    def _check_names(self, names: Collection[str]) -> None:
+        for name in names:
+            if self._find_codec(name) is None:
+                raise self._call_error(f"got an unexpected keyword argument {name!r}{suggest(str(name), self.names)}")
+        if missing := self.required.difference(names):
+            raise self._call_error(f"missing the argument {min(missing)!r}")
 
     def _call_error(self, problem: str) -> TypeError:
         return mark_misuse(TypeError(f"{qualified_name(self._function)}.job(): {problem}"))

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from typing import Any, Final, cast
@@ -18,8 +19,8 @@ from uuid import UUID
 import sqlalchemy as sa
 from sqlalchemy import Column, Connection, event, func, text
 from sqlalchemy.dialects.postgresql import ARRAY, JSONB
-from sqlalchemy.orm import Mapped, Mapper, mapped_column, validates
-from sqlalchemy.orm.attributes import instance_state
+from sqlalchemy.orm import Mapped, Mapper, Session, mapped_column, validates
+from sqlalchemy.orm.attributes import instance_state, set_committed_value
 
 from sqlalchemy_brooq import models
 from sqlalchemy_brooq.config.fields import BOOLEAN
@@ -31,6 +32,7 @@ from sqlalchemy_brooq.payload import EMPTY, encode_payload
 from sqlalchemy_brooq.states import MAX_NAME_LENGTH
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import DurationLike
+from sqlalchemy_brooq.util.log import LogEvent, log
 
 DECLARATION_TTL: Final = timedelta(seconds=30)
 """How long a schedule counts as declared after a worker last renewed its declaration."""
@@ -43,6 +45,18 @@ _PRESENT: Final = func.statement_timestamp()  # in a long transaction, now() is 
 
 Declaration = Mapping[str, Any]
 """The column values of a schedule that is declared in code, with JSON as text, and their ``fingerprint``."""
+
+
+class _MergedIfGiven(MergedIfChanged):
+    """A column that operators write. ``session.merge()`` of a new object does not reset it to its default."""
+
+    inherit_cache = True
+
+    def merge(
+        self, session: Session, source: Any, source_dict: Any, dest: Any, dest_dict: Any, load: bool, *args: Any
+    ) -> None:
+        if source.key or not dest.key or source.attrs[self.key].history.added:
+            super().merge(session, source, source_dict, dest, dest_dict, load, *args)
 
 
 class Schedule(Base):
@@ -63,11 +77,12 @@ class Schedule(Base):
         missed: After downtime, ``"latest"`` fires the newest missed tick, and ``"all"`` fires each.
         catch_up: Missed ticks older than this duration are dropped.
         overlap: ``"allow"``, or ``"skip"`` to drop a tick while the previous job is unfinished.
-        paused: Whether ticks are dropped.
+        paused: Whether ticks are dropped. By default, a new schedule is active and a merged one keeps its state.
         headers: The headers of the jobs.
         on_failure: The task or topic that runs for each job that becomes ``dead`` or ``canceled``; see `Job`.
 
     Raises:
+        TypeError: *payload* lacks an argument of the task, or has an unknown one.
         InvalidJob: An argument or an assigned value is invalid, or would have no effect: a *timezone* with *every*, or
             ``missed="all"`` with ``overlap="skip"``. The task has a default that would drop ticks, such as an
             ``idempotency_key``. At flush: an edit leaves such a pair, or both or neither of *cron* and *every*, or
@@ -87,7 +102,7 @@ class Schedule(Base):
     missed: Mapped[Missed] = mapped_column(sa.Text, server_default=text("'latest'::text"))
     catch_up: Mapped[timedelta] = mapped_column(server_default=text("'1 day'::interval"))
     overlap: Mapped[Overlap] = mapped_column(sa.Text, server_default=text("'allow'::text"))
-    paused: Mapped[bool] = mapped_column(server_default=text("false"))
+    paused: Mapped[bool] = _MergedIfGiven(Column(sa.Boolean, nullable=False, server_default=text("false")))
     headers: Mapped[dict[str, str] | None] = mapped_column(JSONB(none_as_null=True))
     on_failure: Mapped[str | None]
 
@@ -99,6 +114,8 @@ class Schedule(Base):
     """Why the schedule cannot fire, or ``None``."""
     declared_at: Mapped[datetime | None] = MergedIfChanged(Column(_TIMESTAMP))
     """When a worker last had this schedule in its code; ``None`` for a stored schedule."""
+
+    _task = cast("HasTopic | None", None)  # the task that was given as the topic; a loaded row has only its name
 
     def __init__(
         self,
@@ -113,18 +130,24 @@ class Schedule(Base):
         missed: Missed = "latest",
         catch_up: DurationLike = "1d",
         overlap: Overlap = "allow",
-        paused: bool = False,
+        paused: bool | None = None,
         headers: Mapping[str, str] | None = None,
         on_failure: TopicLike | None = None,
     ) -> None:
         require_one_timing(cron, every)
-        options = topic._tick_keywords(validate_column("payload", payload)) if isinstance(topic, HasTopic) else {}  # noqa: SLF001
+        options = {}
+        if isinstance(topic, HasTopic):
+            options = topic._tick_keywords(validate_payload(topic, payload), on_failure)  # noqa: SLF001
         arguments = dict(locals())
         for column, fallback in (("priority", 0), ("on_failure", None), ("headers", None)):
             default = options.pop(column, fallback)
             if arguments[column] is None:
                 arguments[column] = default
-        super().__init__(**{column: arguments[column] for column in ARGUMENTS})
+        super().__init__(**{column: arguments[column] for column in ARGUMENTS if column != "paused"})
+        if paused is None:
+            set_committed_value(self, "paused", value=False)
+        else:
+            self.paused = paused
         self._job_options = options
         _reject_ignored_timing(self)
 
@@ -134,7 +157,14 @@ class Schedule(Base):
 
     @validates(*ARGUMENTS)
     def _validate(self, column: str, value: Any) -> Any:
-        return value if isinstance(value, sa.ClauseElement) else validate_column(column, value)
+        if column == "topic":
+            self._task = value if isinstance(value, HasTopic) else None
+        if isinstance(value, sa.ClauseElement):
+            return value
+        return validate_payload(self._task, value) if column == "payload" else validate_column(column, value)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_task": None}  # the result of task.using() cannot be pickled
 
 
 SCHEDULE: Final = cast(sa.Table, Schedule.__table__)
@@ -172,6 +202,17 @@ MARK_PLANNED: Final = {f"planned_{name}": SCHEDULE.c[name] for name in TIMING}
 """The SET clause that copies a row's timing to its ``planned_*`` columns, so that it no longer counts as edited."""
 IS_DECLARED: Final = SCHEDULE.c.declared_at > func.now() - DECLARATION_TTL
 """SQL for whether a live worker has this schedule in its code. It is NULL for a schedule that was never declared."""
+HAS_DUE_TICK: Final = sa.and_(
+    SCHEDULE.c.next_at > SCHEDULE.c.fired_until, SCHEDULE.c.next_at <= _PRESENT, ~SCHEDULE.c.planned_paused
+)
+"""SQL for whether a tick that a worker has planned is due. Restarting the schedule drops that tick."""
+EDIT_REASON: Final = "its timing was changed, or it was paused, before a worker fired them"
+
+
+def log_dropped_ticks(level: int, name: str, topic: str, reason: str) -> None:
+    """Log that ticks of the schedule *name* get no job."""
+    extra = {"brooq_event": LogEvent.TICKS_DROPPED.value, "topic": topic}
+    log.log(level, "schedule %r dropped ticks: %s", name, reason, extra=extra)
 
 
 def restart(name: str) -> sa.Update:
@@ -196,6 +237,11 @@ def validate_column(column: str, value: Any) -> Any:
         raise
     except ValueError as error:
         raise InvalidJob(f"{column}: {error}") from None
+
+
+def validate_payload(task: HasTopic | None, payload: Any) -> Any:
+    """Return the *payload* to store. If the *task* is known, raise what its ``job()`` would for these arguments."""
+    return validate_column("payload", payload if task is None else task._tick_payload(payload))  # noqa: SLF001
 
 
 def require_one_timing(cron: object, every: object) -> None:
@@ -240,6 +286,8 @@ def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: S
     require_one_timing(schedule.cron, schedule.every)
     if _changed_columns(schedule).intersection(SCHEDULE_OPTIONS):  # a row that breaks this rule can still be paused
         _reject_ignored_timing(schedule)
+    if "topic" in _changed_columns(schedule) and not isinstance(schedule.payload, sa.ClauseElement):
+        validate_payload(schedule._task, schedule.payload)  # noqa: SLF001 - not earlier: the payload may be assigned next
     if schedule.declared_at and _changed_columns(schedule) - {"paused"}:
         raise InvalidJob(f"schedule {schedule.name!r} is declared in code: change it there, or only set paused")
 
@@ -248,6 +296,8 @@ def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: S
 def _after_update(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
     # Restart the schedule now. A worker would restart it only when it notices the edit, and drop the ticks in between.
     if schedule.last_error or _changed_columns(schedule).intersection(TIMING):
+        if connection.scalar(sa.select(HAS_DUE_TICK).where(SCHEDULE.c.name == schedule.name)):
+            log_dropped_ticks(logging.INFO, schedule.name, schedule.topic, EDIT_REASON)
         connection.execute(restart(schedule.name))
 
 

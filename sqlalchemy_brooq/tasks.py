@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import json
 import re
 import string
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,14 +22,13 @@ from sqlalchemy_brooq.errors import (
     ConfigError,
     InvalidJob,
     PayloadError,
-    PayloadMismatch,
     RegistrationError,
     mark_misuse,
 )
 from sqlalchemy_brooq.models import CONFLICT_COLUMNS, KEY_COLUMNS, Job, validate_topic, without_enqueue_hooks
 from sqlalchemy_brooq.models.topics import HasTopic, TopicLike
 from sqlalchemy_brooq.parameters import Parameters
-from sqlalchemy_brooq.payload import has_masked_secret
+from sqlalchemy_brooq.payload import EMPTY, encode_payload, has_masked_secret
 from sqlalchemy_brooq.util import short_repr, suggest
 from sqlalchemy_brooq.util.durations import DurationLike, format_duration
 from sqlalchemy_brooq.util.signatures import (
@@ -81,6 +81,8 @@ _CHECKED_LATER: Final = ("debounce_key", "max_delay", "depends_on", "after")
 
 Their validity depends on other keywords, which a further call of ``using()`` may still change.
 """
+_TEMPLATE_FIELD: Final = re.compile(r"\{\{|\{(\w+)(?:[.\[!:][^{}]*)?\}")
+"""Matches an escaped brace, or a field of a format string with its name. The text need not be a valid format string."""
 _FOREIGN_METHODS: Final = ("delay", "delay_on_commit", "apply_async", "defer", "defer_async", "enqueue", "send")
 """The methods with which Celery, Procrastinate, Django and Dramatiq enqueue a task."""
 _FUNCTION_ATTRIBUTES: Final = (*functools.WRAPPER_ASSIGNMENTS, "__code__", "__defaults__", "__kwdefaults__")
@@ -119,11 +121,7 @@ class JobFactory(HasTopic, Generic[P]):
             PayloadError: A value does not match its annotation, would not arrive unchanged, or is an ORM instance.
             InvalidJob: A key or another keyword of the job is invalid.
         """
-        try:
-            payload, arguments = self._parameters.convert(self._parameters.bind(args, kwargs))
-        except PayloadError as error:
-            error.args = (f"{error} (task {self.topic})",)  # it may become the last_error of another task's job
-            raise
+        payload, arguments = self._convert(self._parameters.bind(args, kwargs))
         keywords: dict[str, Any] = {
             name: value.render(arguments) if isinstance(value, DefaultKey) else value
             for name, value in self._keywords.items()
@@ -139,14 +137,15 @@ class JobFactory(HasTopic, Generic[P]):
 
         Raises:
             TypeError: `Job` has no such keyword.
-            InvalidJob: A value is invalid. Dependencies and debouncing are checked by `job`.
+            InvalidJob: A value is invalid, or a key has the name of a parameter in braces. Dependencies and debouncing
+                are checked by `job`.
         """
         if problems := find_unknown(keywords, JobKeywords.__optional_keys__, "keyword of using()"):
             raise mark_misuse(TypeError("; ".join(problems)))
         # Copy an iterator of parents, which the factory's first job would otherwise exhaust.
         given = {name: list(value) if isinstance(value, Iterator) else value for name, value in keywords.items()}
         _validate_job_keywords({name: value for name, value in given.items() if name not in _CHECKED_LATER})
-        if problem := _find_hook_mismatch(self, given.get("on_failure")):
+        if problem := _find_template(self, given) or _find_hook_mismatch(self, given.get("on_failure")):
             raise InvalidJob(problem)
         inherited = dict(self._keywords)
         if any(given.get(name) not in (None, [], ()) for name in ("available_at", "delay", "depends_on", "after")):
@@ -155,7 +154,24 @@ class JobFactory(HasTopic, Generic[P]):
             inherited.pop("max_delay", None)
         return JobFactory(self.topic, self._parameters, inherited | given)
 
-    def _tick_keywords(self, payload: Any) -> dict[str, Any]:
+    def _convert(self, given: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        try:
+            return self._parameters.convert(given)
+        except PayloadError as error:
+            error.args = (f"{error} (task {self.topic})",)  # it may become the last_error of another task's job
+            raise
+
+    def _tick_payload(self, payload: Any) -> dict[str, Any]:
+        if not isinstance(payload, Mapping):  # a dataclass or a model may hold the arguments
+            payload = {} if payload is EMPTY else json.loads(encode_payload(payload))
+        if not isinstance(payload, Mapping):
+            kind = type(payload).__name__
+            raise PayloadError(f"the payload must be a dict of arguments by name, got {kind} (task {self.topic})")
+        return self._convert(self._parameters.bind_by_name(payload))[0]
+
+    def _tick_keywords(self, payload: Any, on_failure: TopicLike | None) -> dict[str, Any]:
+        if problem := _find_hook_mismatch(self, on_failure):
+            raise InvalidJob(problem)
         keywords = {name: value for name, value in self._keywords.items() if value}
         for name, value in keywords.items():
             if name in (*CONFLICT_COLUMNS, "depends_on", "after") or isinstance(value, datetime):
@@ -163,10 +179,7 @@ class JobFactory(HasTopic, Generic[P]):
                     f"this {name} would drop ticks; remove it, or give a Schedule task.using({name}=None) as its topic"
                 )
             if isinstance(value, DefaultKey):
-                try:
-                    keywords[name] = value.render(self._parameters.load(payload))
-                except PayloadMismatch as error:
-                    raise InvalidJob(f"the payload does not fit the task {self.topic!r}: {error}") from None
+                keywords[name] = value.render(self._parameters.load(payload))
                 _validate_job_keywords({name: keywords[name]})
             elif isinstance(value, timedelta):
                 keywords[name] = format_duration(value)
@@ -219,6 +232,18 @@ class TransactionalTask(Task[P, R], Generic[S, P, R]):
 def parameters_of(task: JobFactory[...]) -> Parameters:
     """Return the parameters of *task*, which are not part of the public API."""
     return task._parameters  # noqa: SLF001
+
+
+def _find_template(task: JobFactory[...], keywords: Mapping[str, Any]) -> str | None:
+    """Return the problem if a key in *keywords* is written as for the decorator, so that all jobs would share it."""
+    for name in KEY_COLUMNS:
+        key = keywords.get(name)
+        if isinstance(key, str) and not parameters_of(task).names.isdisjoint(_TEMPLATE_FIELD.findall(key)):
+            return (
+                f"{name}: using() does not fill in {short_repr(key)}, so all jobs would get the same key:"
+                " use an f-string, or move the key to the task's decorator"
+            )
+    return None
 
 
 def _find_hook_mismatch(task: JobFactory[...], hook: object) -> str | None:
@@ -276,7 +301,8 @@ class DefaultKey:
     """
 
     def __init__(self, keyword: str, key: str | Callable[..., Any], parameters: Parameters) -> None:
-        self._key = key
+        self._keyword, self._key = keyword, key
+        self._fields: list[str] = []
         if isinstance(key, str):
             self._label = f"{keyword}: {short_repr(key)}"
             self._check_template(key, parameters)
@@ -292,12 +318,21 @@ class DefaultKey:
         """Return the key for *arguments*, or raise `InvalidJob`. The exceptions of a function are not caught."""
         arguments = self._defaults | arguments
         key = self._compute(arguments)
+        if self._keyword == "idempotency_key" and self._has_only_none(arguments):  # in other keys, None can mean "all"
+            raise InvalidJob(
+                f"{self._label} has only None to fill in, so different jobs would get the same key:"
+                " pass a value, or use a key function that returns None for a job without a key"
+            )
         if key and has_masked_secret(key, arguments):
             raise InvalidJob(
                 f"{self._label} shows a secret as asterisks, so different jobs would get the same key:"
                 " use another argument, or a function that hashes the secret"
             )
         return key
+
+    def _has_only_none(self, arguments: dict[str, Any]) -> bool:
+        values = [string.Formatter().get_field(field, (), arguments)[0] for field in self._fields]
+        return bool(values) and all(value is None for value in values)
 
     def _compute(self, arguments: dict[str, Any]) -> str | None:
         if isinstance(self._key, str):
@@ -313,10 +348,10 @@ class DefaultKey:
     def _check_template(self, template: str, parameters: Parameters) -> None:
         known = parameters.names
         try:
-            fields = [field for _, field, _, _ in string.Formatter().parse(template) if field is not None]
+            self._fields = [field for _, field, _, _ in string.Formatter().parse(template) if field is not None]
         except ValueError as error:
             raise ConfigError([f"{self._label} is not a format string: {error}"]) from None
-        for field in fields:
+        for field in self._fields:
             if (name := re.split(r"[.\[]", field)[0]) not in known:
                 raise ConfigError([f"{self._label} uses {name!r}, which is not a parameter{suggest(name, known)}"])
 

@@ -65,6 +65,9 @@ def init_command(config: Path | None) -> None:
     try:
         config = config or project.find_config()
         added = config is not None and project.add_revision(config)
+    except project.NoScriptLocationError as error:
+        fix = "create an empty revision as usual, such as with `alembic --name NAME revision`, and paste this into it:"
+        raise CommandError(f"{error}: {fix}", example=project.REVISION_TEXT) from None
     except alembic.util.CommandError as error:
         raise CommandError(str(error)) from None
     except Exception as error:  # noqa: BLE001 - alembic runs the application's revisions and hooks

@@ -30,7 +30,7 @@ from sqlalchemy_brooq.cli.logs import enable_own_loggers
 from sqlalchemy_brooq.config import SETTINGS, TOKEN_VARIABLE, Config, Origin, find_origins, find_secret_file
 from sqlalchemy_brooq.config.fields import ENV_PREFIX
 from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT
-from sqlalchemy_brooq.db.engines import sync_engine
+from sqlalchemy_brooq.db.engines import psycopg_url, sync_engine
 from sqlalchemy_brooq.db.schema import check_schema, with_schema
 from sqlalchemy_brooq.db.settings import adapt_to_pooler, configure_session
 from sqlalchemy_brooq.db.transactions import Transactions, short_transaction
@@ -490,7 +490,10 @@ def _parse_url(text: str, source: str) -> URL:
     except ConfigError as error:
         raise UsageError(*(f"{source}: {problem}" for problem in error.problems)) from None
     if url.drivername != "postgresql+psycopg":
-        raise UsageError(f"{source}: the driver must be psycopg, got {url.get_driver_name()!r}: use postgresql://")
+        try:
+            url = psycopg_url(url)
+        except ValueError as error:
+            raise UsageError(f"{source}: {error}") from None
     if unsupported := _PYTHON_ONLY_PARAMETERS & url.query.keys():
         raise UsageError(f"{source}: the parameter {min(unsupported)!r} cannot be set in a URL")
     if "@" in (url.host or ""):

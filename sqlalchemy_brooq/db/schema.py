@@ -43,6 +43,8 @@ FOREIGN_TABLE_ADVICE: Final = (
     'queue`, call brooq.set_schema("queue") in your application, then set brooq_schema = queue and run '
     "`alembic upgrade head`, or run `brooq-worker migrate` with `--schema queue`"
 )
+_TENANT_ADVICE: Final = "; if the workers use a table in another schema, call brooq.set_schema() instead"
+"""Migrating the schema of a tenant would also end the error, but no worker would read that table."""
 
 Part = tuple[str, str]
 """The kind and the name of a part of the table, for example ``('index', 'job_ready')``."""
@@ -110,7 +112,9 @@ class SchemaState:
         migrate, upgrade = _migrate_command(self.schema), _upgrade_advice(self.schema)
         match self.status:
             case SchemaStatus.MISSING:
-                return f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade}"
+                return (
+                    f"the {self._table} is missing; this version needs revision {REVISION}: {upgrade}{_TENANT_ADVICE}"
+                )
             case SchemaStatus.FOREIGN:
                 name = "job" if self.schema is None else f'"{self.schema}".job'
                 return (
@@ -166,6 +170,8 @@ def raise_if_outdated(connection: Connection, error: DBAPIError) -> None:
     """
     if sqlstate(error) in (UNDEFINED_TABLE, UNDEFINED_COLUMN) and not is_from_function(error):
         advice = _upgrade_advice(translated_schema(connection))
+        if sqlstate(error) == UNDEFINED_TABLE:
+            advice += _TENANT_ADVICE
         raise SchemaMismatch(f"{format_error(error)}; this version needs revision {REVISION}: {advice}") from error
 
 

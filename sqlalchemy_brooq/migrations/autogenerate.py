@@ -8,7 +8,7 @@ create a missing table without its storage parameters. This module is called by 
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from sqlalchemy import MetaData, Table
 
@@ -21,6 +21,11 @@ if TYPE_CHECKING:
     from alembic.autogenerate.api import AutogenContext
     from alembic.migration import MigrationContext
     from alembic.operations.ops import UpgradeOps
+
+_JOB_COLUMNS: Final = frozenset(
+    {"topic", "payload", "state", "attempts", "requeues", "available_at", "claimed_at", "locked_by", "locked_until"}
+)
+"""Columns that every revision of the job table has. They identify it in a copy from ``pg_dump --no-comments``."""
 
 
 def include_object(object_: Any, name: str | None, type_: str, reflected: bool, compare_to: Any) -> bool:
@@ -91,14 +96,14 @@ def _include_table(
     if reflected:
         return not _is_library_table(table)
     if _is_job_table(table):
-        if migration and is_skipped(migration):
+        if (migration and is_skipped(migration)) or (compare_to is not None and _has_lost_its_mark(compare_to)):
             return False
         _check_up_to_date(table, compare_to, migration)
         # A newer, compatible table differs from the model.
         return compare_to is not None and compare_to.comment == table.comment
     if table.metadata is JOB.metadata and _is_library_table(table):
         return False  # the revision of the job table covers the other tables too
-    if compare_to is not None and _is_job_table(compare_to):
+    if compare_to is not None and (_is_job_table(compare_to) or _has_lost_its_mark(compare_to)):
         raise command_error(f"table {name} belongs to sqlalchemy-brooq; give your model another table name or schema")
     return True
 
@@ -107,8 +112,12 @@ def _is_job_table(table: Table) -> bool:
     return table.name == JOB.name and state_from_comment(table.comment).status is not SchemaStatus.FOREIGN
 
 
+def _has_lost_its_mark(table: Table) -> bool:
+    return table.name == JOB.name and not _is_job_table(table) and _JOB_COLUMNS.issubset(table.columns.keys())
+
+
 def _is_library_table(table: Table) -> bool:
-    return table.name.startswith(TABLE_PREFIX) or _is_job_table(table)
+    return table.name.startswith(TABLE_PREFIX) or _is_job_table(table) or _has_lost_its_mark(table)
 
 
 def _check_up_to_date(table: Table, reflected: Table | None, migration: MigrationContext | None) -> None:

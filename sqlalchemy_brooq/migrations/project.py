@@ -37,6 +37,10 @@ def downgrade():
 """The code to paste into a revision, for a project that configures alembic in Python."""
 
 
+class NoScriptLocationError(CommandError):
+    """The configuration does not say where the revisions are, as in a file that has only named sections."""
+
+
 def find_config() -> Path | None:
     """Return the alembic configuration file in the current directory, or else the only one in its subdirectories."""
     if Path("alembic.ini").exists():
@@ -57,6 +61,8 @@ def add_revision(config_file: Path) -> bool:
         ini, toml = config_file.with_name("alembic.ini"), config_file
     config = Config(ini if ini.exists() else None, toml if toml.exists() else Path.cwd() / toml.name)
     if not config.get_alembic_option("script_location"):
+        if not config_file.with_name("env.py").exists():
+            raise NoScriptLocationError(f"{config_file.name} has no script_location in its alembic section")
         config.set_main_option("script_location", config_file.parent.name)  # Flask-Migrate sets it at run time
 
     # Relative paths start from wherever the project runs alembic, so look for the directory in which they exist.

@@ -11,7 +11,11 @@ class HasTopic:
     topic: str
     """The topic of the jobs."""
 
-    def _tick_keywords(self, payload: Any) -> dict[str, Any]:
+    def _tick_payload(self, payload: Any) -> dict[str, Any]:
+        """Return the payload for a schedule with the arguments in *payload*, or raise what ``job()`` would."""
+        raise NotImplementedError
+
+    def _tick_keywords(self, payload: Any, on_failure: TopicLike | None) -> dict[str, Any]:
         """Return the keyword arguments of `Job` for the ticks of a schedule with *payload*, or raise `InvalidJob`."""
         raise NotImplementedError
 

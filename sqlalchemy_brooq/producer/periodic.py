@@ -7,6 +7,7 @@ job, without a leader, and without an idempotency key that retention could delet
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Collection, Iterator, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -23,7 +24,8 @@ from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.models import Job, without_enqueue_hooks
 from sqlalchemy_brooq.producer.insert import InsertParams, insert_transient, prepare
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.schedules import Declaration, require_one_timing, validate_column
+from sqlalchemy_brooq.schedules import EDIT_REASON, Declaration, log_dropped_ticks, require_one_timing, validate_column
+from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.ticks import Ticks
 
@@ -41,6 +43,8 @@ class Plan(NamedTuple):
     fired_until: datetime
     next_at: datetime
     error: str | None = None
+    drops: Sequence[tuple[int, str]] = ()
+    """The log level and the text of each reason why ticks get no job."""
 
 
 def declaration_parameters(declarations: Sequence[Declaration]) -> dict[str, list[Any]]:
@@ -83,8 +87,12 @@ def fire(connection: Connection, plans: list[Plan], changes: JobChanges) -> None
                 insert_transient(connection, jobs, changes)
 
     rejected = {plan.row.name: error for plan, error in isolate_rejected_rows([plans], insert, _is_rejected)}
+    plans = [_plan_retry(plan.row, rejected[plan.row.name]) if plan.row.name in rejected else plan for plan in plans]
     if plans:
-        _advance(connection, [_plan_retry(p.row, rejected[p.row.name]) if p.row.name in rejected else p for p in plans])
+        _advance(connection, plans)
+    for plan in plans:
+        for level, reason in plan.drops:
+            log_dropped_ticks(level, plan.row.name, plan.row.topic, reason)
 
 
 def prepare_job(row: Any, tick: datetime) -> InsertParams:
@@ -113,7 +121,26 @@ def _plan(row: Any, unfinished: Collection[UUID], limit: int | None, ahead: time
     else:
         due = list(islice(ticks.between(start, now), limit))
     fired_until = due[-1] if len(due) == limit else now
-    return Plan(row, [prepare_job(row, tick) for tick in due], fired_until, ticks.first_after(fired_until))
+    jobs, drops = [prepare_job(row, tick) for tick in due], list(_find_drops(row, ticks, start, now, due))
+    return Plan(row, jobs, fired_until, ticks.first_after(fired_until), drops=drops)
+
+
+def _find_drops(
+    row: Any, ticks: Ticks, start: datetime, now: datetime, due: Sequence[datetime]
+) -> Iterator[tuple[int, str]]:
+    """Yield the `Plan.drops` of a schedule that fires *due*, out of its ticks between *start* and *now*."""
+    if row.edit_drops_ticks:
+        yield logging.INFO, EDIT_REASON
+    if row.paused:
+        return
+    for tick in ticks.latest(row.since.astimezone(UTC), start):
+        catch_up = format_duration(timedelta(seconds=row.catch_up_seconds))
+        yield logging.WARNING, f"those up to {tick} are older than its catch_up of {catch_up}; raise it to fire them"
+    first = ticks.first_after(start)
+    if not due and first <= now:
+        yield logging.INFO, f"its previous job was unfinished at {first}, and it has overlap='skip'"
+    elif due and first < due[0]:
+        yield logging.INFO, f"of those missed since {first}, only the latest fires; missed='all' fires each"
 
 
 def _read_timing(row: Any) -> tuple[Ticks, timedelta]:

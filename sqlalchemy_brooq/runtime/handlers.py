@@ -19,12 +19,13 @@ from sqlalchemy_brooq.config.options import SCHEDULE_OPTIONS, HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, InvalidJob, RegistrationError
 from sqlalchemy_brooq.models.topics import HasTopic
 from sqlalchemy_brooq.payload import ReturnType, is_payload_type
-from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration
+from sqlalchemy_brooq.schedules import Declaration, Schedule, to_declaration, validate_payload
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.util.signatures import (
     POSITIONAL,
     can_receive,
     evaluate_annotation,
+    explain_sync_decorator,
     get_signature,
     is_generator,
     is_subclass,
@@ -144,6 +145,7 @@ class Registry:
         """Declare *schedule*, or raise `RegistrationError` if its name is taken."""
         if schedule.name in self.schedules:
             raise RegistrationError(f"schedule {schedule.name!r} is already declared: give one of them another name")
+        validate_payload(self.tasks.get(schedule.topic), schedule.payload)  # the topic may have been given as a string
         self.schedules[schedule.name] = to_declaration(schedule)
 
     def add_middleware(self, function: Middleware, topics: str, *, outermost: bool) -> None:
@@ -194,9 +196,9 @@ def _with_middleware(handler: Handler, entries: Sequence[tuple[Middleware, str]]
     matching = tuple(function for function, pattern in entries if fnmatchcase(handler.topic, pattern))
     for function in matching:
         if inspect.isasyncgenfunction(function) and not handler.is_async:
+            fix = handler.sync_decorator_problem or "make the middleware sync, or limit it with topics="
             raise RegistrationError(
-                f"async middleware {qualified_name(function)} cannot wrap the sync handler of {handler.topic!r}:"
-                " make the middleware sync, or limit it with topics="
+                f"async middleware {qualified_name(function)} cannot wrap the sync handler of {handler.topic!r}: {fix}"
             )
     return replace(handler, middleware=matching)
 
@@ -204,9 +206,8 @@ def _with_middleware(handler: Handler, entries: Sequence[tuple[Middleware, str]]
 def _check_engine(handler: Handler, has_async_engine: bool | None) -> None:
     if handler.options.transactional and has_async_engine not in (None, handler.is_async):
         kind, engine = ("an async", "AsyncEngine") if handler.is_async else ("a sync", "Engine")
-        raise RegistrationError(
-            f"invalid handler for {handler.topic!r}: {kind} transactional handler needs a queue with an {engine}"
-        )
+        problem = handler.sync_decorator_problem or f"{kind} transactional handler needs a queue with an {engine}"
+        raise RegistrationError(f"invalid handler for {handler.topic!r}: {problem}")
 
 
 # Handler signatures
@@ -270,7 +271,8 @@ def check_session_type(hints: dict[str, Any], function: Callable[..., Any]) -> N
     kind, expected, wrong = ("an async", AsyncSession, Session) if is_async else ("a sync", Session, AsyncSession)
     for name, hint in hints.items():
         if is_subclass(hint, wrong):
-            raise TypeError(f"parameter {name!r} of {kind} handler must be {expected.__name__}, got {hint.__name__}")
+            problem = f"parameter {name!r} of {kind} handler must be {expected.__name__}, got {hint.__name__}"
+            raise TypeError(explain_sync_decorator(function) or problem)
 
 
 def _is_async(function: Callable[..., Any]) -> bool:

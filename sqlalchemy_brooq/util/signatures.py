@@ -48,6 +48,24 @@ def is_generator(function: Callable[..., Any]) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
+def explain_sync_decorator(function: Callable[..., Any]) -> str | None:
+    """Return the problem and its fix if *function* is an ``async def`` function inside the wrapper of a decorator."""
+    wrapper = inspect.unwrap(function, stop=_wraps_async_function)
+    if inspect.iscoroutinefunction(function) or not _wraps_async_function(wrapper):
+        return None
+    # functools.wraps has replaced the wrapper's name, but not that of its code.
+    name = wrapper.__code__.co_qualname if inspect.isfunction(wrapper) else type(wrapper).__qualname__
+    decorator = name.rsplit(".<locals>.", 1)[0].replace(".<locals>", "")
+    return (
+        f"the decorator {decorator} turns {qualified_name(function)} into a sync function:"
+        " make its wrapper async and await the call, or remove the decorator"
+    )
+
+
+def _wraps_async_function(function: Callable[..., Any]) -> bool:
+    return inspect.iscoroutinefunction(getattr(function, "__wrapped__", None))
+
+
 def evaluate_annotation(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluate an annotation of *function*, which may be a string. If that fails, return the exception.
 

@@ -14,7 +14,7 @@ from sqlalchemy.types import Float, Text, Uuid
 from sqlalchemy_brooq.db.sql import common
 from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, clamp_timestamp, unnest_params
 from sqlalchemy_brooq.models import JOB
-from sqlalchemy_brooq.schedules import ARGUMENTS, IS_DECLARED, MARK_PLANNED, SCHEDULE, TIMING
+from sqlalchemy_brooq.schedules import ARGUMENTS, HAS_DUE_TICK, IS_DECLARED, MARK_PLANNED, SCHEDULE, TIMING
 from sqlalchemy_brooq.states import TERMINAL
 
 _C: Final = SCHEDULE.c
@@ -49,7 +49,8 @@ def lock_all() -> AnySelect:
     """
     since = case((_IS_EDITED, func.greatest(_C.fired_until, func.now())), else_=_C.fired_until)
     rows = select(*_DEFINITION, *_as_text("payload", "headers", "job_options"), clamp_timestamp(since).label("since"))
-    return rows.add_columns(_C.earlier_job_ids, _C.on_failure).with_for_update(skip_locked=True, key_share=True)
+    rows = rows.add_columns(_C.earlier_job_ids, _C.on_failure, and_(_IS_EDITED, HAS_DUE_TICK).label("edit_drops_ticks"))
+    return rows.with_for_update(skip_locked=True, key_share=True)
 
 
 def lock_named() -> AnySelect:
