@@ -215,10 +215,12 @@ def log_dropped_ticks(level: int, name: str, topic: str, reason: str) -> None:
     log.log(level, "schedule %r dropped ticks: %s", name, reason, extra=extra)
 
 
-def restart(name: str) -> sa.Update:
-    """Return the statement that makes a schedule count its ticks from the present, after its timing was changed."""
-    fired_until = func.greatest(SCHEDULE.c.fired_until, _PRESENT)
-    return sa.update(SCHEDULE).filter_by(name=name).values(fired_until=fired_until, next_at=_PRESENT, **MARK_PLANNED)
+def restart(connection: Connection, name: str) -> None:
+    """Make a schedule count its ticks from the present, after its timing was changed."""
+    if topic := connection.scalar(sa.select(SCHEDULE.c.topic).where(SCHEDULE.c.name == name, HAS_DUE_TICK)):
+        log_dropped_ticks(logging.INFO, name, topic, EDIT_REASON)
+    values = {"fired_until": func.greatest(SCHEDULE.c.fired_until, _PRESENT), "next_at": _PRESENT, **MARK_PLANNED}
+    connection.execute(sa.update(SCHEDULE).filter_by(name=name).values(values))
 
 
 def to_declaration(schedule: Schedule) -> Declaration:
@@ -296,9 +298,7 @@ def _before_write(_mapper: Mapper[Schedule], connection: Connection, schedule: S
 def _after_update(_mapper: Mapper[Schedule], connection: Connection, schedule: Schedule) -> None:
     # Restart the schedule now. A worker would restart it only when it notices the edit, and drop the ticks in between.
     if schedule.last_error or _changed_columns(schedule).intersection(TIMING):
-        if connection.scalar(sa.select(HAS_DUE_TICK).where(SCHEDULE.c.name == schedule.name)):
-            log_dropped_ticks(logging.INFO, schedule.name, schedule.topic, EDIT_REASON)
-        connection.execute(restart(schedule.name))
+        restart(connection, schedule.name)
 
 
 @event.listens_for(Schedule, "before_delete", propagate=True)

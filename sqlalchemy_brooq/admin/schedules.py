@@ -102,7 +102,7 @@ def set_paused(transactions: Transactions, name: str, paused: bool) -> bool:
         if row.paused == paused:
             return False
         connection.execute(sql.set_columns(name, paused=paused))
-        connection.execute(restart(name))
+        restart(connection, name)
         return True
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from prometheus_client import CollectorRegistry
-from sqlalchemy import create_engine
+from sqlalchemy import URL, create_engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.cli.errors import UsageError
@@ -330,3 +330,12 @@ def test_unreadable_url_file(tmp_path: Path, make: Any, reason: str) -> None:
         resolve_url(None)
 
     assert len(raised.value.problems) == 1
+
+
+def test_url_of_another_driver_is_accepted(database_url: URL) -> None:
+    queries = {"asyncpg": {"ssl": "prefer", "prepared_statement_cache_size": "0"}, "psycopg2": {}, "psycopg_async": {}}
+    for driver, query in queries.items():
+        url = database_url.set(drivername=f"postgresql+{driver}").update_query_dict(query)
+
+        assert invoke("schedules", url=url).stderr == invoke("schedules", url=database_url).stderr
+    assert "'direct_tls'" in invoke("schedules", url=url.update_query_dict({"direct_tls": "1"})).error

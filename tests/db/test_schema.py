@@ -16,6 +16,7 @@ from sqlalchemy import Connection, Engine, MetaData, text
 from sqlalchemy.exc import IntegrityError
 
 import sqlalchemy_brooq
+import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import SchemaMismatch, metadata
 from sqlalchemy_brooq.db import schema
 from sqlalchemy_brooq.db.schema import REVISIONS, SchemaStatus, check_schema, schema_state, version_location
@@ -255,3 +256,12 @@ def assert_one_line(error: SchemaMismatch, *words: str) -> None:
     assert "\n" not in message
     for word in (*words, "`alembic upgrade head`", "`brooq-worker migrate`"):
         assert word in message
+
+
+def test_missing_table_of_a_tenant_suggests_set_schema(engine: Engine) -> None:
+    tenant = engine.execution_options(schema_translate_map={None: "acme"})
+
+    with pytest.raises(brooq.SchemaMismatch, match="set_schema"):
+        brooq.Queue(tenant).enqueue(brooq.Job("t"))
+    with tenant.connect() as connection, pytest.raises(brooq.SchemaMismatch, match="set_schema"):
+        check_schema(connection)

@@ -8,7 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy import Engine, MetaData
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.schema import VERSIONS
@@ -184,3 +186,18 @@ def test_missing_table_is_error(tmp_path: Path, empty_engine: Engine, protection
     chain.upgrade()
 
     assert_check_fails(chain, "there is no table job", *SETUP_HINTS)
+
+
+@pytest.mark.parametrize("text", ["[shop]\nscript_location = db\n", f"{INI}[shop]\nscript_location = db\n"])
+def test_named_sections_get_the_code_to_paste(tmp_path: Path, text: str) -> None:
+    write(tmp_path / "alembic.ini", text)
+
+    assert "brooq.migrations.upgrade(op" in invoke("init", cwd=tmp_path).stderr
+
+
+@pytest.mark.parametrize("targets", [[MetaData()], [brooq.metadata]], ids=["no brooq", "brooq"])
+def test_tables_without_comments_are_not_dropped(engine: Engine, targets: Any) -> None:
+    with engine.begin() as connection:
+        connection.exec_driver_sql("COMMENT ON TABLE job IS NULL")
+
+        assert compare_metadata(MigrationContext.configure(connection), targets) == []

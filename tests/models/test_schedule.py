@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from sqlalchemy import Engine, select, text, update
@@ -13,6 +14,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Schedule, testing
 from tests.support.catalogs import run_sql
+from tests.support.logs import logged_events
 from tests.support.schedules import add_schedules, downtime, fired, gaps
 
 INVALID_TIMINGS: list[tuple[dict[str, Any], str]] = [
@@ -218,7 +220,89 @@ def test_schedule_uses_the_defaults_of_its_task(engine: Engine, session: Session
     assert job.available_at > job.created_at
     overridden = Schedule("s", digest, {"user": 7}, every="1d", priority=0, on_failure="other")
     assert (overridden.priority, overridden.on_failure) == (0, "other")
-    with pytest.raises(brooq.InvalidJob, match="user: missing argument"):
+    with pytest.raises(TypeError, match="missing the argument 'user'"):
         Schedule("s", digest, every="1d")
     with pytest.raises(brooq.InvalidJob, match=r"would drop ticks.*using\(unique_key=None\)"):
         Schedule("s", digest.using(unique_key="k"), {"user": 7}, every="1d")
+
+
+@pytest.mark.parametrize("payload", [{"user": 1}, {}, {"user_id": "seven"}])
+def test_payload_is_checked_like_the_arguments_of_a_job(session: Session, payload: dict[str, Any]) -> None:
+    queue = brooq.Queue()
+
+    @queue.task
+    def digest(user_id: int) -> None: ...
+
+    def assign_topic() -> None:
+        session.add(schedule := Schedule("s", "other", payload, every="1d"))
+        schedule.topic = cast("str", digest)
+        session.flush()
+
+    with pytest.raises((TypeError, brooq.PayloadError)) as expected:
+        digest.job(**payload)
+    mistakes: list[Callable[[], object]] = [
+        lambda: Schedule("s", digest, payload, every="1d"),
+        lambda: Schedule("s", digest.using(priority=1), payload, every="1d"),
+        lambda: setattr(Schedule("s", digest, {"user_id": 1}, every="1d"), "payload", payload),
+        lambda: queue.schedule(Schedule("s", "digest", payload, every="1d")),
+        assign_topic,
+    ]
+    for mistake in mistakes:
+        with pytest.raises(expected.type, match=re.escape(str(expected.value))):
+            mistake()
+
+
+def test_payload_and_hook_follow_the_parameters_of_the_task() -> None:
+    queue = brooq.Queue()
+
+    @queue.task
+    def digest(users: set[int], /) -> None: ...
+
+    assert Schedule("s", digest, {"users": {1}}, every="1d").payload == {"users": [1]}
+    with pytest.raises(brooq.PayloadError, match="got list"):
+        Schedule("s", digest, [1], every="1d")
+    with pytest.raises(brooq.InvalidJob, match="on_failure"):
+        Schedule("s", digest, {"users": [1]}, every="1d", on_failure=queue.task("hook")(lambda: None))
+
+
+def test_merge_keeps_a_pause_unless_it_is_given(engine: Engine, session: Session) -> None:
+    stale = session.merge(minutely())
+    session.commit()
+    assert stale.paused is minutely().paused is False
+    session.close()
+    run_sql(engine, "UPDATE brooq_schedule SET paused = true")
+
+    for schedule, paused in [
+        (minutely(), True),
+        (stale, True),
+        (minutely(priority=1), True),
+        (minutely(paused=False), False),
+    ]:
+        session.merge(schedule)
+        session.commit()
+        assert session.scalar(select(Schedule.paused)) is paused
+
+
+def test_dropped_ticks_are_logged(engine: Engine, session: Session, caplog: pytest.LogCaptureFixture) -> None:
+    reasons = {"old": "catch_up", "latest": "only the latest", "busy": "overlap", "orm": "changed", "sql": "changed"}
+    special = (
+        minutely("old", catch_up="2m"),
+        minutely("latest", missed="latest"),
+        minutely("busy", missed="latest", overlap="skip"),
+    )
+    add_schedules(engine, *special, *map(minutely, ["orm", "sql", "complete"]))
+    downtime(engine, "1m")
+    fire(engine)
+    downtime(engine, "5m")
+
+    caplog.clear()
+    with caplog.at_level("INFO", "sqlalchemy_brooq"):
+        for name in ("orm", "sql"):
+            EDITS[name](session, name, "cron", "0 0 1 1 *")
+        session.commit()
+        fire(engine)
+
+    lines = [record.getMessage() for record in logged_events(caplog, "TicksDropped")]
+    assert len(lines) == len(reasons)
+    for name, reason in reasons.items():
+        assert any(repr(name) in line and reason in line for line in lines), name

@@ -130,3 +130,26 @@ def test_factory_keeps_parents_from_generator(engine: Engine, session: Session) 
     assert testing.drain(session, queue) == []
     testing.advance(session, "1h")
     assert [record.outcome for record in testing.drain(session, queue)] == ["done"] * 4
+
+
+@pytest.mark.parametrize("keyword", ["idempotency_key", "unique_key", "concurrency_key", "debounce_key"])
+def test_using_refuses_a_key_in_the_syntax_of_the_decorator(keyword: str) -> None:
+    using: Any = brooq.Queue().task("ship")(lambda order: None).using
+
+    for key in ("order-{order}", "{order.id}", "{order[0]}", "{order!r:>5}", "}{other}{order}"):
+        with pytest.raises(brooq.InvalidJob, match=f"{keyword}: .*f-string"):
+            using(**{keyword: key})
+    for key in ("{other}", '{"order": 1}', "{order", "{{order}}", "{}"):
+        using(**{keyword: key})
+
+
+def test_idempotency_key_needs_a_value_other_than_none() -> None:
+    def job(a: Any, **keys: Any) -> Any:
+        return brooq.Queue().task("t", **keys)(lambda a, b=None: None).job(a)
+
+    for key, value in [("{a}", None), ("x-{a!r}-{b}", None), ("{a[id]}", {"id": None})]:
+        with pytest.raises(brooq.InvalidJob, match="only None"):
+            job(value, idempotency_key=key)
+    assert job(0, idempotency_key="{a}-{b}").idempotency_key == "0-None"
+    assert job(None, idempotency_key="once").idempotency_key == "once"
+    assert job(None, unique_key="{a}").unique_key == "None"

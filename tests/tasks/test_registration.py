@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import pickle
 from collections.abc import Callable, Iterator
@@ -16,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import Job, Schedule
+from sqlalchemy_brooq import Job, Schedule, testing
 from tests.support.commands import invoke
 
 if TYPE_CHECKING:
@@ -202,3 +203,20 @@ def test_concurrency_is_known(caplog: pytest.LogCaptureFixture) -> None:
     brooq.Config.from_env({"QUEUE_CONCURRENCY": "4"})
     assert "did you mean QUEUE_WORKERS" in caplog.text
     assert "did you mean --workers" in invoke("run", "shop:queue", "--concurrency=4").err
+
+
+def test_sync_decorator_around_an_async_task_is_named(engine: Engine) -> None:
+    def timed(function: Any) -> Any:
+        return functools.wraps(function)(lambda *args: function(*args))  # noqa: PLW0108
+
+    async def ordinary() -> None: ...
+
+    async def transactional(session: AsyncSession) -> None: ...
+
+    queue = brooq.Queue(engine)
+    task = queue.task(timed(ordinary))
+
+    with testing.rolled_back(queue) as session:
+        assert "timed turns" in str(testing.run_job(session, queue, task.job()).error)
+    with pytest.raises(brooq.RegistrationError, match="timed turns"):
+        queue.task(transactional=True)(timed(transactional))

@@ -1,0 +1,500 @@
+"""The application's own sessions: what a task leaves open is rolled back, and a transactional task shares its scope."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import Engine, NullPool, create_engine, select, text
+from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+
+import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq import testing
+from sqlalchemy_brooq.contrib.flask import init_app
+from sqlalchemy_brooq.extension import handler_thread
+from sqlalchemy_brooq.util.compat import await_
+from tests.support.logs import logged_events
+from tests.support.proxies import firewall
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.session_actions import connect, run_actions, sql
+from tests.support.transaction_cases import Action, steps, swallowing
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
+
+Scoped = scoped_session[Session]
+Run = Callable[..., list[str]]
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Entry(Base):
+    __tablename__ = "entry"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    label: Mapped[str]
+
+
+@pytest.fixture(autouse=True)
+def db(engine: Engine) -> Iterator[Scoped]:
+    Base.metadata.create_all(engine)
+    db = scoped_session(sessionmaker(engine))
+    yield db
+    db.remove()
+
+
+@pytest.fixture
+def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
+    """A queue that does not know the scoped session."""
+    return make_queue(engine, workers=1)
+
+
+@pytest.fixture
+def scoped_queue(engine: Engine, make_queue: MakeQueue, db: Scoped) -> brooq.Queue:
+    return make_queue(engine, workers=1, options={"session_factory": db})
+
+
+@pytest.fixture
+def run(engine: Engine) -> Run:
+    """Run jobs in a worker, one after the other, and return their states and attempts, such as ``done 1``."""
+
+    def run(queue: brooq.Queue, *jobs: brooq.Job) -> list[str]:
+        with queue:
+            for job in jobs:
+                add_jobs(engine, job)
+                eventually(all_settled(engine))
+        return ["{state} {attempts}".format_map(job_row(engine, job.id)) for job in jobs]
+
+    return run
+
+
+def write(session: Any, label: str) -> Entry:
+    session.add(entry := Entry(label=label))
+    session.flush()
+    return entry
+
+
+def labels(bind: Any) -> list[str]:
+    with Session(bind) as session:
+        return sorted(session.scalars(select(Entry.label)))
+
+
+def fail_before(attempt: int) -> None:
+    if brooq.current_claim().attempt < attempt:
+        raise ConnectionError
+
+
+def credit_job(queue: brooq.Queue, db: Scoped) -> brooq.Job:
+    @queue.task
+    def credit() -> None:
+        write(db, "credit")
+        fail_before(3)
+        db.commit()
+
+    return credit.job()
+
+
+# Transactions that a task leaves open
+
+
+def test_retry_does_not_commit_earlier_attempts(engine: Engine, queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    assert run(queue, credit_job(queue, db)) == ["done 3"]
+    assert labels(engine) == ["credit"]
+
+
+@pytest.mark.extended
+def test_session_on_sqlite_is_rolled_back(queue: brooq.Queue, run: Run, tmp_path: Path) -> None:
+    other = create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool)
+    Base.metadata.create_all(other)
+
+    assert run(queue, credit_job(queue, scoped_session(sessionmaker(other)))) == ["done 3"]
+    assert labels(other) == ["credit"]
+
+
+@pytest.mark.extended
+def test_transaction_from_before_the_first_job_is_rolled_back(
+    engine: Engine, queue: brooq.Queue, db: Scoped, run: Run
+) -> None:
+    @queue.lifespan
+    def read_in_handler_thread() -> Iterator[None]:  # like Celery's worker_process_init
+        with handler_thread() as call:
+            call(lambda: db.get(Entry, 1))
+            yield
+
+    assert run(queue, credit_job(queue, db)) == ["done 3"]
+    assert labels(engine) == ["credit"]
+
+
+def test_lost_connection_does_not_reach_the_next_attempt(queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    @queue.task
+    def read() -> None:
+        if brooq.current_claim().attempt == 1:
+            db.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+        db.get(Entry, 1)
+
+    assert run(queue, read.job()) == ["done 2"]
+
+
+def test_discarded_changes_are_reported_once(
+    queue: brooq.Queue, db: Scoped, run: Run, caplog: pytest.LogCaptureFixture
+) -> None:
+    write(db, "old")
+    db.commit()
+    losing: dict[str, Action] = {
+        "pending": lambda session: session.add(Entry(label="new")),
+        "changed": lambda session: setattr(session.get(Entry, 1), "label", "new"),
+        "executed": sql("DELETE FROM entry"),
+        "locked": sql("SELECT FROM entry FOR UPDATE"),
+        "waiting": steps(
+            sql("DELETE FROM entry"), lambda _: brooq.current_claim().sleep("s", "50ms"), Session.rollback
+        ),
+    }
+    harmless: dict[str, Action] = {
+        "read": sql("TABLE entry"),
+        "unchanged": lambda session: setattr(session.get(Entry, 1), "label", "old"),
+        "undone": sql("SAVEPOINT a; DELETE FROM entry; ROLLBACK TO a"),
+        "aborted": swallowing(sql("SELECT 1/0")),
+        "raised": steps(sql("DELETE FROM entry"), lambda _: fail_before(2), Session.rollback),
+    }
+    actions = losing | harmless
+    for topic in actions:
+        queue.register(topic, lambda claim: actions[claim.topic](db()))
+
+    run(queue, *map(brooq.Job, [*actions, "pending"]))
+
+    assert [record.topic for record in logged_events(caplog, "WritesDiscarded")] == list(losing)
+    assert "could not roll back" not in caplog.text
+
+
+@pytest.mark.extended
+def test_silent_connection_is_discarded_and_the_outcome_stands(engine: Engine, make_queue: MakeQueue, run: Run) -> None:
+    queue = make_queue(engine, workers=1, attempt_timeout="3s", max_execution_timeout="3s")
+    with firewall(engine.url) as (url, drop):
+        db, cache = scoped_session(sessionmaker(create_engine(url, poolclass=NullPool))), []
+
+        @queue.task
+        def load() -> None:
+            cache.append(write(db, "cached"))
+            db.commit()
+            db.refresh(cache[0])
+            drop()
+
+        assert run(queue, load.job(), queue.task("use")(lambda: cache[0].label).job()) == ["done 1", "done 1"]
+
+
+@pytest.mark.extended
+def test_session_of_another_thread_is_left_alone(engine: Engine, queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    cached = write(db, "cached")
+    db.commit()
+
+    assert run(queue, queue.task("use")(lambda: cached.label).job()) == ["done 1"]
+    assert db().in_transaction()
+
+
+@pytest.mark.extended
+def test_session_of_zope_is_left_to_its_manager(engine: Engine, queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    pytest.importorskip("zope.sqlalchemy").register(db)
+    queue.register("read", lambda _: db.get(Entry, 1))
+    queue.register("write", lambda _: (write(db, "new"), pytest.importorskip("transaction").commit()))
+
+    assert run(queue, brooq.Job("read"), brooq.Job("write")) == ["done 1", "done 1"]
+    assert labels(engine) == ["new"]
+
+
+# Steps
+
+
+@pytest.mark.parametrize("runner", ["worker", "drain"])
+def test_compensation_does_not_commit_the_failed_step(
+    engine: Engine, queue: brooq.Queue, db: Scoped, run: Run, runner: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    @queue.task(max_attempts=1)
+    def order() -> None:
+        write(db, "ordered")
+        try:
+            brooq.current_claim().step("ship", lambda: (write(db, "shipped"), 1 / 0))
+        except brooq.StepFailed:
+            write(db, "refunded")
+        db.commit()
+
+    if runner == "worker":
+        assert run(queue, order.job())[0].startswith("done")
+        assert labels(engine) == ["ordered", "refunded"]
+    else:
+        with testing.rolled_back(queue) as session:
+            session.add(order.job())
+            assert [record.outcome for record in testing.drain(session, queue)] == ["requeued", "done"]
+            assert labels(engine) == ["ordered", "refunded"]
+    assert not logged_events(caplog, "WritesDiscarded")
+
+
+@pytest.mark.extended
+def test_failure_of_a_nested_step_does_not_repeat_the_outer_step(queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    calls = []
+
+    def outer() -> None:
+        calls.append(db.get(Entry, 1))
+        with suppress(brooq.StepFailed):
+            brooq.current_claim().step("inner", lambda: 1 / 0)
+
+    run(queue, queue.task("t", max_attempts=1)(lambda: brooq.current_claim().step("outer", outer)).job())
+
+    assert len(calls) == 1
+
+
+def test_sync_function_of_an_async_step_is_rolled_back_only_if_it_raises(
+    engine: Engine, queue: brooq.Queue, db: Scoped, run: Run
+) -> None:
+    sessions = []
+
+    def lock() -> None:
+        sessions.append(db())
+        db.execute(text("LOCK entry NOWAIT"))
+        write(db, "new")
+        fail_before(2)
+
+    @queue.task
+    async def task() -> None:
+        await brooq.current_claim().astep("lock", lock)
+        sessions[-1].commit()
+
+    assert run(queue, task.job()) == ["done 2"]
+    assert labels(engine) == ["new"]
+
+
+# The session of a transactional task
+
+
+def test_transactional_task_uses_the_session_of_flask(engine: Engine, queue: brooq.Queue, run: Run) -> None:
+    app, db = Flask("shop"), SQLAlchemy(engine_options={"poolclass": NullPool})
+    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    db.init_app(app)
+    init_app(queue, app, db)
+
+    @queue.task(transactional=True)
+    def credit(session: Session, commits: bool) -> None:
+        write(db.session, "credit")
+        if commits:
+            with app.app_context():
+                write(db.session, "independent")
+                db.session.commit()
+            db.session.commit()
+        fail_before(2)
+
+    assert run(queue, credit.job(commits=False), credit.job(commits=True)) == ["done 2", "dead 1"]
+    assert labels(engine) == ["credit", "independent"]
+
+
+@pytest.mark.parametrize("level", ["REPEATABLE READ", pytest.param("AUTOCOMMIT", marks=pytest.mark.extended)])
+def test_middleware_shares_the_session(
+    engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, level: str
+) -> None:
+    write(db, "audit")
+    db.commit()
+
+    @scoped_queue.middleware
+    def audit(claim: brooq.Claim) -> Iterator[None]:
+        db.connection(execution_options={"isolation_level": level})
+        entry = db.get_one(Entry, 1)
+        try:
+            yield
+        finally:
+            entry.label += f" {claim.attempt}"
+            db.commit()
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        write(db, session.scalars(text("SHOW transaction_isolation")).one())
+        if brooq.current_claim().attempt == 1:
+            db.execute(text("SELECT pg_terminate_backend(pg_backend_pid())"))
+        fail_before(3)
+
+    assert run(scoped_queue, task.job()) == ["done 3"]
+    assert labels(engine) == ["audit 1 2 3", "read committed" if level == "AUTOCOMMIT" else "repeatable read"]
+
+
+@pytest.mark.extended
+def test_objects_of_an_earlier_job_are_not_outdated(
+    engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run
+) -> None:
+    db.configure(expire_on_commit=False)
+    cache = []
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        cache.append(session.get(Entry, 1) or write(session, ""))
+        cache[-1].label += "a"
+        session.flush()
+        session.execute(text("UPDATE entry SET label = label || 'b'"))
+
+    run(scoped_queue, task.job(), task.job())
+
+    assert labels(engine) == ["abab"]
+
+
+def test_rollback_is_retried_but_commit_is_not(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    @scoped_queue.task(transactional=True, retry_on=KeyError)
+    def task(session: Session, ending: str, commits: bool) -> None:
+        if brooq.current_claim().attempt == 1:
+            getattr(db, ending)()
+        write(db, ending)
+        if commits:
+            with suppress(brooq.TransactionMisused):
+                db.commit()
+
+    endings = ["close", "remove", "rollback"]
+    jobs = [task.job(ending, commits) for ending in endings for commits in (False, True)]
+
+    assert run(scoped_queue, *jobs) == ["done 2", "dead 1"] * 3
+    assert labels(engine) == endings
+
+
+def test_begin_and_callbacks_get_a_new_session(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    @scoped_queue.task
+    def task() -> None:
+        write(db, "left over")
+        with scoped_queue.begin() as session:
+            write(session, "begin")
+        brooq.current_claim().on_success(lambda session: write(session, "callback"))
+
+    assert run(scoped_queue, task.job()) == ["done 1"]
+    assert labels(engine) == ["begin", "callback"]
+
+
+@pytest.mark.extended
+def test_async_scoped_session_is_shared_and_removed(engine: Engine, make_queue: MakeQueue, run: Run) -> None:
+    bind = connect(engine.url, "asyncpg", poolclass=NullPool)
+    db = async_scoped_session(async_sessionmaker(bind), asyncio.current_task)
+    queue = make_queue(bind, options={"session_factory": db})
+
+    @queue.task(transactional=True)
+    async def task(session: AsyncSession, commits: bool) -> None:
+        db.add(Entry(label="new"))
+        if commits:
+            await db.remove()
+            await db.commit()
+
+    assert run(queue, task.job(commits=False), task.job(commits=True)) == ["done 1", "dead 1"]
+    assert labels(engine) == ["new"]
+    assert not db.registry.registry
+
+
+@pytest.mark.parametrize(
+    "driver", ["asyncpg", *(pytest.param(name, marks=pytest.mark.extended) for name in ("psycopg", "psycopg2"))]
+)
+def test_connection_is_in_a_transaction_on_the_server(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
+    def copy_and_fail(session: Session) -> None:
+        raw: Any = session.connection().connection.driver_connection
+        if driver == "asyncpg":
+            await_(raw.copy_records_to_table("entry", records=[(1, "copied")]))
+        else:
+            assert raw.info.transaction_status
+        raise KeyError
+
+    isolation = steps(lambda session: session.connection(), sql("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"))
+
+    results = run_actions(engine, make_queue, driver, {"copy": copy_and_fail, "isolation": isolation})
+
+    assert results == {"copy": "KeyError", "isolation": "done"}
+    assert labels(engine) == []
+
+
+@pytest.mark.extended
+def test_only_an_early_call_of_connection_costs_a_statement(engine: Engine, make_queue: MakeQueue) -> None:
+    charged = []
+
+    class Cursor(psycopg.Cursor[Any]):
+        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            if query == "SHOW transaction_isolation":
+                charged.append(brooq.current_claim().payload)
+            return super().execute(query, *args, **kwargs)
+
+    actions: dict[str, Action] = {
+        "add": lambda session: session.add(brooq.Job("t", "nothing")),
+        "enqueue": lambda session: brooq.enqueue(session, brooq.Job("t", "nothing")),
+        "many": lambda session: brooq.enqueue_many(session, [brooq.Job("t", "nothing")]),
+        "nothing": steps(),
+        "late": steps(sql("SELECT 1"), lambda session: session.connection()),
+        "early": lambda session: (session.connection(), session.connection()),
+    }
+
+    run_actions(engine, make_queue, "psycopg", actions, engine_options={"connect_args": {"cursor_factory": Cursor}})
+
+    assert charged == ["early"]
+
+
+# Under the test helpers
+
+
+def test_helpers_roll_back_only_what_the_attempt_began(
+    engine: Engine, queue: brooq.Queue, db: Scoped, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue.register("read", lambda _: db.get(Entry, 1))
+    queue.register("pending", lambda _: db.add(Entry(label="pending")))
+    jobs = [brooq.Job("read"), brooq.Job("pending"), *[credit_job(queue, db)] * 3]
+
+    with testing.rolled_back(queue) as session:
+        write(session, "test")
+        for job in jobs:
+            testing.run_job(session, queue, job)
+        assert labels(engine) == ["credit", "test"]
+
+    assert [record.topic for record in logged_events(caplog, "WritesDiscarded")] == ["pending"]
+
+
+@pytest.mark.parametrize("scope", [None, pytest.param(threading.get_ident, marks=pytest.mark.extended)])
+def test_helpers_never_commit_the_scoped_session_of_the_test(engine: Engine, make_queue: MakeQueue, scope: Any) -> None:
+    db = scoped_session(sessionmaker(engine), scope)
+    queue = make_queue(engine, options={"session_factory": db})
+    queue.handler("transactional", transactional=True)(lambda claim, session: write(db, claim.topic))
+    queue.handler("ordinary")(lambda claim: (write(db, claim.topic), db.commit()))
+
+    with db() as session:
+        db.add_all([Entry(label="test"), brooq.Job("transactional"), brooq.Job("ordinary")])
+        testing.drain(db, queue)
+        assert db() is session
+        assert labels(db.connection()) == ["ordinary", "test", "transactional"]
+
+    assert labels(engine) == []
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", ["rollback_only", "create_savepoint"])
+@pytest.mark.parametrize("is_factory", [False, True])
+def test_session_on_the_connection_of_the_test_undoes_nothing_else(
+    engine: Engine, make_queue: MakeQueue, db: Scoped, mode: str, is_factory: bool
+) -> None:
+    queue = make_queue(engine, options={"session_factory": db if is_factory else None})
+    queue.register("read", lambda claim: (db.get(Entry, 1), claim.on_success(lambda session: write(session, "read"))))
+    attempts = [credit_job(queue, db)] * 3 if is_factory or mode == "create_savepoint" else []
+
+    with engine.connect() as connection:
+        db.configure(bind=connection, join_transaction_mode=mode)
+        connection.execute(text("INSERT INTO entry (label) VALUES ('test')"))
+        for job in [*attempts, brooq.Job("read")]:
+            testing.run_job(connection, queue, job)
+        assert labels(connection) == ["credit"] * bool(attempts) + ["read", "test"]
+        db.remove()
+
+
+def test_session_that_outlives_a_test_saves_or_raises(engine: Engine, queue: brooq.Queue, db: Scoped) -> None:
+    with Session(engine) as foreign:
+        with testing.rolled_back(queue), ThreadPoolExecutor() as threads:
+            db.get(Entry, 1)
+            threads.submit(foreign.get, Entry, 1).result(WAIT_TIMEOUT)
+
+        write(db, "saved")
+        db.commit()
+        assert labels(engine) == ["saved"]
+        with pytest.raises(brooq.LifecycleError, match=r"call close\(\)"):
+            write(foreign, "lost")
