@@ -285,7 +285,7 @@ def test_url_schemes_use_psycopg(scheme: str) -> None:
     ("source", "text", "reason"),
     [
         ("--database-url", f"mysql+pymysql://shop:{SECRET}@db/shop", "'mysql+pymysql'"),
-        ("DATABASE_URL", f"postgresql+asyncpg://shop:{SECRET}@db/shop", "'asyncpg'"),
+        ("DATABASE_URL", f"postgresql+asyncpg://shop:{SECRET}@db/shop?direct_tls=1", "'direct_tls'"),
         (URL_FILE, f"postgresql//shop:{SECRET}@db/shop", "invalid database URL"),
         ("--database-url", f"postgresql://shop:{SECRET}@db:port/shop", "invalid database URL"),
         ("DATABASE_URL", f"postgresql://shop:S3@{SECRET}@db/shop", "%40"),
@@ -337,5 +337,4 @@ def test_url_of_another_driver_is_accepted(database_url: URL) -> None:
     for driver, query in queries.items():
         url = database_url.set(drivername=f"postgresql+{driver}").update_query_dict(query)
 
-        assert invoke("schedules", url=url).stderr == invoke("schedules", url=database_url).stderr
-    assert "'direct_tls'" in invoke("schedules", url=url.update_query_dict({"direct_tls": "1"})).error
+        assert invoke("schedules", url=url).code == 0

@@ -192,7 +192,7 @@ def test_missing_table_is_error(tmp_path: Path, empty_engine: Engine, protection
 def test_named_sections_get_the_code_to_paste(tmp_path: Path, text: str) -> None:
     write(tmp_path / "alembic.ini", text)
 
-    assert "brooq.migrations.upgrade(op" in invoke("init", cwd=tmp_path).stderr
+    assert "brooq.migrations.upgrade(op" in invoke("init", cwd=tmp_path).err
 
 
 @pytest.mark.parametrize("targets", [[MetaData()], [brooq.metadata]], ids=["no brooq", "brooq"])

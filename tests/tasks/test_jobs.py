@@ -62,14 +62,14 @@ def test_using_overrides_defaults(session: Session) -> None:
     task = brooq.Queue().task(priority=1, delay="1m", idempotency_key="{region}:{day.year}")(report)
     start = datetime(2040, 1, 1, tzinfo=UTC)
 
-    scheduled = task.using(available_at=start).using(idempotency_key="{day}", priority=-1).job(DAY)
+    scheduled = task.using(available_at=start).using(idempotency_key="{literal}", priority=-1).job(DAY)
     immediate = task.using(delay=None, idempotency_key=None, headers={"tenant": "a"}).job(DAY)
     session.add_all([scheduled, immediate, default := task.job(DAY)])
     session.commit()
 
     assert (default.priority, default.idempotency_key, default.payload) == (1, "eu:2030", {"day": "2030-05-17"})
     assert default.available_at - default.updated_at == timedelta(minutes=1)
-    assert (scheduled.priority, scheduled.idempotency_key, scheduled.available_at) == (-1, "{day}", start)
+    assert (scheduled.priority, scheduled.idempotency_key, scheduled.available_at) == (-1, "{literal}", start)
     assert (immediate.idempotency_key, immediate.available_at) == (None, immediate.created_at)
     assert immediate.headers == {"tenant": "a"}
 

@@ -231,6 +231,6 @@ def test_failing_callback_fails_attempt_and_rolls_back(
 
     row = run_one(harness, handle, transactional=transactional)
 
-    assert row["state"] == ("dead" if error == "TransactionMisused" else "failed")
+    assert row["state"] == ("dead" if callback in (commits, commits_connection) else "failed")
     assert row["last_error"].startswith(error)
     assert harness.jobs("next") == []

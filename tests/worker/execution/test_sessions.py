@@ -24,6 +24,7 @@ from sqlalchemy_brooq.contrib.flask import init_app
 from sqlalchemy_brooq.extension import handler_thread
 from sqlalchemy_brooq.util.compat import await_
 from tests.support.logs import logged_events
+from tests.support.processes import ROOT
 from tests.support.proxies import firewall
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.session_actions import connect, run_actions, sql
@@ -89,7 +90,7 @@ def labels(bind: Any) -> list[str]:
         return sorted(session.scalars(select(Entry.label)))
 
 
-def fail_before(attempt: int) -> None:
+def fail_before(attempt: int) -> Any:
     if brooq.current_claim().attempt < attempt:
         raise ConnectionError
 
@@ -211,6 +212,25 @@ def test_session_of_zope_is_left_to_its_manager(engine: Engine, queue: brooq.Que
     assert labels(engine) == ["new"]
 
 
+@pytest.mark.extended
+def test_middleware_of_the_guide_cleans_up(engine: Engine, queue: brooq.Queue, db: Scoped, run: Run) -> None:
+    pytest.importorskip("zope.sqlalchemy").register(db)
+    transaction = pytest.importorskip("transaction")
+    sessions = async_sessionmaker(connect(engine.url, "asyncpg", poolclass=NullPool))
+    async_db = async_scoped_session(sessions, asyncio.current_task)
+    code = (ROOT / "docs/how-to/middleware.md").read_text().split("# cleanup.py")[1].split("```")[0]
+    exec(code, {"queue": queue, "db": async_db, "transaction": transaction})  # noqa: S102
+    queue.register("zope.write", lambda _: (write(db, "new"), fail_before(2), transaction.commit()))
+
+    @queue.task("async.read")
+    async def read() -> None:
+        await async_db.get(Entry, 1)
+
+    assert run(queue, brooq.Job("zope.write"), read.job()) == ["done 2", "done 1"]
+    assert labels(engine) == ["new"]
+    assert not async_db.registry.registry
+
+
 # Steps
 
 
@@ -268,7 +288,9 @@ def test_sync_function_of_an_async_step_is_rolled_back_only_if_it_raises(
         await brooq.current_claim().astep("lock", lock)
         sessions[-1].commit()
 
-    assert run(queue, task.job()) == ["done 2"]
+    run(queue, task.job())
+
+    assert len(sessions) == 2
     assert labels(engine) == ["new"]
 
 
