@@ -106,6 +106,51 @@ def test_restart_and_held_key(engine: Engine, database_url: URL, dead_id: UUID, 
     assert (count_rows(engine, "job"), count_rows(engine, "brooq_step")) == (3, 3 if restart else 6)
 
 
+@pytest.mark.parametrize("way", ["command", "api", "bulk api", "page", "bulk page"])
+def test_retry_steps_excludes_restart(engine: Engine, database_url: URL, dead_id: UUID, way: str) -> None:
+    client = ApiClient(engine).app.test_client()
+    client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
+
+    def replay(**flags: bool) -> int:
+        if way == "command":
+            options = [f"--{name.replace('_', '-')}" for name in flags]
+            return invoke("replay", str(dead_id), *options, url=database_url).code
+        form = {"csrf_token": CSRF_TOKEN, **flags}
+        requests: dict[str, tuple[str, Any]] = {
+            "api": (f"/api/jobs/{dead_id}/replay", {"json": flags}),
+            "bulk api": ("/api/jobs/replay", {"json": {"ids": [dead_id], **flags}}),
+            "page": (f"/jobs/{dead_id}/replay", {"data": {**form, "confirmed": 1}}),
+            "bulk page": ("/jobs/bulk", {"data": {**form, "action": "replay", "id": dead_id}}),
+        }
+        path, request = requests[way]
+        return client.post(path, headers=bearer(), **request).status_code
+
+    assert replay(retry_steps=True, restart=True) == (2 if way == "command" else 422)
+    replay(retry_steps=True)
+
+    api = ApiClient(engine)
+    copy = api.get(f"jobs/{api.get(f'jobs/{dead_id}')['replayed_by']['id']}")
+    assert [step["name"] for step in copy["steps"]] == ["cancel"]
+
+
+def test_dashboard_offers_retry_steps_only_for_a_failed_step(engine: Engine, dead_id: UUID) -> None:
+    api = ApiClient(engine)
+    client = api.app.test_client()
+    client.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
+    bulk = "/jobs/bulk?action=replay"
+    pages = f"/jobs/{dead_id}", f"{bulk}&id={dead_id}", f"{bulk}&everything=1&state=dead"
+
+    form = {"csrf_token": CSRF_TOKEN, "retry_steps": 1}
+    confirmation = client.post(f"/jobs/{dead_id}/replay", headers=bearer(), data=form).text
+    for page in (confirmation, *map(api.get_page, pages)):
+        assert 'name="retry_steps"' in page
+        assert "Compensations are not undone" in page
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("DELETE FROM brooq_step WHERE kind = 'failure'")
+    assert not any("retry_steps" in api.get_page(page) for page in pages)
+
+
 @pytest.fixture
 def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
     queue = make_queue(engine)

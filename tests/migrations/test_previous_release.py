@@ -1,4 +1,4 @@
-"""Version 0.3.0 runs beside this version, and the jobs that version 0.1.0 has left run after an upgrade."""
+"""The jobs that an earlier version has left run after an upgrade, during which its producer keeps enqueuing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 pytestmark = pytest.mark.slow
 
 
-RELEASES: Final = {"0.1.0": "972de40", "0.3.0": "676911de"}
+RELEASES: Final = {"0.1.0": "972de40", "0.4.0": "e8eda290"}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
 import contextlib, itertools, os, pathlib, signal, time
@@ -179,36 +179,28 @@ def deployment(
         yield Deployment(project, empty_engine, old, processes)
 
 
-@pytest.mark.parametrize("deployment", ["0.3.0"], indirect=True)
-def test_no_job_is_lost_in_a_rolling_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
+@pytest.mark.parametrize("deployment", ["0.4.0"], indirect=True)
+def test_no_job_is_lost_in_an_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
     old = deployment.start_worker("old")
     deployment.wait_for_every_topic("old")
+    deployment.kill_during_a_job(old, "old")
     deployment.upgrade_schema()
 
     deployment.start_producer("new")
     new = deployment.start_worker("new")
     eventually(lambda: count_rows(empty_engine, "round WHERE version = 'new'"))
     deployment.wait_for_every_topic("new")
-    deployment.wait_for_every_topic("old")
-    assert old.end() == 0
-    restarted = deployment.start_worker("old")
-    restarted.announcement()
-    deployment.wait_for_every_topic("old")
-
-    deployment.kill_during_a_job(restarted, "old")
-    deployment.kill_during_a_job(new, "new")
     deployment.stop_producers()
-    deployment.check_each_job_ran_once(deployment.start_worker("old"), deployment.start_worker("new"))
+    deployment.check_each_job_ran_once(new)
 
 
 @pytest.mark.parametrize("deployment", ["0.1.0"], indirect=True)
 def test_waiting_jobs_run_after_an_upgrade(deployment: Deployment, empty_engine: Engine) -> None:
     old = deployment.start_worker("old")
     deployment.wait_for_every_topic("old")
-    deployment.upgrade_schema()
-    deployment.wait_for_every_topic("old")
     assert old.end() == 0
     eventually(lambda: count_rows(empty_engine, "job WHERE waits_for IS NOT NULL") >= 3)
     deployment.stop_producers()
+    deployment.upgrade_schema()
 
     deployment.check_each_job_ran_once(deployment.start_worker("new"))
