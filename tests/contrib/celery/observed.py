@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import sys
 import threading
@@ -145,6 +146,24 @@ def clean_up(is_blocked: bool) -> str:
     except SoftTimeLimitExceeded:
         return "interrupted" if time.monotonic() - start < 5 else "interrupted after the call"
     return "finished"
+
+
+@task(time_limit=1)
+def hold_gil() -> None:
+    re.match(r"(a+)+$", "a" * 64 + "!")
+
+
+@task
+def echo(value: Any) -> Any:
+    return value
+
+
+@task
+def await_release() -> int:
+    while not Path("release").exists():
+        time.sleep(0.01)
+    Path("release").unlink()
+    return 1
 
 
 @task

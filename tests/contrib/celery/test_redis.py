@@ -7,17 +7,22 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import celery
 import pytest
 from celery.result import AsyncResult
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, NullPool, create_engine, text
 
+from sqlalchemy_brooq import Config
+from sqlalchemy_brooq.migrations import migrate
 from tests.contrib.celery.conftest import SHOP, MakeApp, committed_jobs
 from tests.support.commands import free_port
+from tests.support.local_postgres import LocalPostgres
 from tests.support.processes import ROOT
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -28,6 +33,20 @@ pytestmark = [
 ]
 
 OBSERVED = "tests.contrib.celery.observed"
+BROOQ_WORKER = (sys.executable, "-m", "sqlalchemy_brooq", "run", f"{OBSERVED}:worker_queue", "--workers", "1")
+Observations = dict[tuple[str, str], str]
+"""What the application has seen, by scenario and aspect."""
+needs_newest_celery = pytest.mark.skipif(celery.VERSION[:2] < (5, 7), reason="the reference describes Celery 5.7")
+
+
+@pytest.fixture
+def engine(postgres_server: LocalPostgres) -> Engine:
+    """An engine for a server that the test may restart."""
+    migrate(postgres_server.url())
+    engine = create_engine(postgres_server.url(), poolclass=NullPool)
+    with engine.begin() as connection:
+        connection.execute(text("CREATE TABLE ledger (name text)"))
+    return engine
 
 
 @pytest.fixture
@@ -77,7 +96,7 @@ def test_one_queue_stays_on_redis(make_app: MakeApp, redis_url: str, start: Any,
 
 
 def scenarios(app: Any) -> dict[str, Any]:
-    """Return a signature for each scenario. Crashes alternate with time limits, which reset the restart delay."""
+    """Return a signature for each scenario."""
 
     def call(name: str, *args: Any, **options: Any) -> Any:
         return app.signature(name, args, **options).on_error(app.signature("errback"))
@@ -109,8 +128,13 @@ def scenarios(app: Any) -> dict[str, Any]:
     }
 
 
-def observe(app: Any, engine: Engine, events: Path) -> dict[tuple[str, str], str]:
-    """Run each scenario, and return what the application has seen, by scenario and aspect."""
+def describe(result: Any) -> str:
+    value = result.result
+    return f"{result.state} {type(value).__name__ if isinstance(value, Exception) else value}"
+
+
+def observe(app: Any, engine: Engine, events: Path) -> Observations:
+    """Run each scenario."""
 
     def is_idle() -> bool:
         jobs = committed_jobs(engine)
@@ -134,8 +158,7 @@ def observe(app: Any, engine: Engine, events: Path) -> dict[tuple[str, str], str
         names = [each for each in wait_for_worker() if not each.endswith("_init")]
         with engine.begin() as connection:
             rows = connection.scalars(text("DELETE FROM ledger RETURNING name")).all()
-        value = result.result
-        seen[name, "result"] = f"{result.state} {type(value).__name__ if isinstance(value, Exception) else value}"
+        seen[name, "result"] = describe(result)
         seen[name, "rows"] = ", ".join(sorted(rows))
         seen[name, "runs"] = str(names.count("run"))
         if name.startswith("`time_limit`"):  # Celery's parent and its dying child race, and it may report twice
@@ -144,35 +167,114 @@ def observe(app: Any, engine: Engine, events: Path) -> dict[tuple[str, str], str
     return seen
 
 
-def documented_differences() -> dict[tuple[str, str], list[str]]:
+class Incidents:
+    """Scenarios in which something happens to the worker or the database. Each returns the results of its tasks."""
+
+    def __init__(self, app: Any, server: LocalPostgres, directory: Path, start_worker: Callable[[], Any]) -> None:
+        self.app, self.server, self.start_worker = app, server, start_worker
+        self.events, self.release = directory / "events", directory / "release"
+        self.worker = start_worker()
+
+    def observe(self) -> Observations:
+        """Run each scenario, and stop the worker."""
+        seen = {}
+        for name, scenario in INCIDENTS.items():
+            eventually(self.app.send_task("commit").ready)
+            self.events.write_text("")
+            results = scenario(self)
+            for result in results:
+                eventually(result.ready)
+            seen[name, "result"] = ", ".join(map(describe, results))
+            seen[name, "runs"] = str(self.runs())
+        self.worker.process.terminate()
+        self.worker.process.wait(WAIT_TIMEOUT)
+        return seen
+
+    def runs(self) -> int:
+        return self.events.read_text().split().count("run")
+
+    def restart_database(self, *, in_chord: bool) -> list[Any]:
+        first, second = self.app.signature("await_release"), self.app.signature("echo")
+        result = (celery.chord([first], second, app=self.app) if in_chord else first | second).delay()
+        eventually(self.runs)
+        self.server.stop()
+        self.release.touch()
+        eventually(lambda: not self.release.exists())
+        time.sleep(3)  # longer than Celery repeats a failed publish
+        self.server.start()
+        return [result]
+
+    def deploy(self) -> list[Any]:
+        result = self.app.send_task("await_release")
+        eventually(self.runs)
+        self.worker.process.terminate()
+        with pytest.raises(subprocess.TimeoutExpired):
+            self.worker.process.wait(Config().shutdown_grace.total_seconds() + 5)
+        self.release.touch()
+        assert self.worker.process.wait(WAIT_TIMEOUT) == 0
+        self.worker = self.start_worker()
+        return [result]
+
+    def hold_gil(self) -> list[Any]:
+        return [self.app.send_task("hold_gil")]
+
+    def crash_repeatedly(self) -> list[Any]:
+        return [*(self.app.send_task("crash") for _ in range(6)), self.app.send_task("echo", ["healthy"])]
+
+
+INCIDENTS: dict[str, Callable[[Incidents], list[Any]]] = {
+    "the database restarts in a chain": partial(Incidents.restart_database, in_chord=False),
+    "the database restarts in a chord": partial(Incidents.restart_database, in_chord=True),
+    "a deploy during a long task": Incidents.deploy,
+    "`time_limit` in a call that holds the GIL": Incidents.hold_gil,
+    "six tasks crash before a healthy one": Incidents.crash_repeatedly,
+}
+
+
+def compare(theirs: Observations, ours: Observations) -> dict[tuple[str, str], list[str]]:
+    return {key: [theirs[key], ours[key]] for key in theirs if theirs[key] != ours[key]}
+
+
+def documented_differences(*, of_incidents: bool) -> dict[tuple[str, str], list[str]]:
     page = (ROOT / "docs/reference/celery.md").read_text()
     table = re.findall(
         r"^\| (.*) \|$", page.partition("## Observed differences")[2].partition("\n## ")[0], re.MULTILINE
     )
     rows = [row.split(" | ") for row in table[1:]]
+    rows = [row for row in rows if (row[0] in INCIDENTS) == of_incidents]
     return {(scenario, aspect): [cell.replace("`", "") for cell in cells] for scenario, aspect, *cells in rows}
 
 
-@pytest.mark.skipif(celery.VERSION[:2] < (5, 7), reason="the reference describes the newest version of Celery")
+@needs_newest_celery
 @pytest.mark.timeout(600)
 def test_an_application_sees_only_the_documented_differences(
     make_app: MakeApp, engine: Engine, tmp_path: Path, redis_url: str, start: Any, start_celery: Any
 ) -> None:
-    with engine.begin() as connection:
-        connection.execute(text("CREATE TABLE ledger (name text)"))
     worker = start_celery(OBSERVED)
     with celery.Celery(broker=redis_url, backend=redis_url, set_as_current=False) as app:
         theirs = observe(app, engine, tmp_path / "events")
     worker.process.terminate()
     worker.process.wait()
 
-    command = (sys.executable, "-m", "sqlalchemy_brooq", "run", f"{OBSERVED}:worker_queue")
-    options = ("--processes", "1", "--workers", "1", "--lease", "5s")
-    start(*options, command=command, REDIS_URL=redis_url, WORKER="brooq", QUEUE_REAPER_PERIOD="200ms")
+    start("--lease", "5s", command=BROOQ_WORKER, REDIS_URL=redis_url, WORKER="brooq", QUEUE_REAPER_PERIOD="200ms")
     ours = observe(make_app(result_backend=redis_url), engine, tmp_path / "events")
 
-    differences = {key: [theirs[key], ours[key]] for key in theirs if theirs[key] != ours[key]}
+    differences = compare(theirs, ours)
     for scenario, aspect in list(differences):
         if aspect in ("result", "runs"):  # these imply other hooks
             differences.pop((scenario, "hooks and signals"), None)
-    assert differences == documented_differences()
+    assert differences == documented_differences(of_incidents=False)
+
+
+@needs_newest_celery
+@pytest.mark.timeout(600)
+def test_incidents_cause_only_the_documented_differences(
+    make_app: MakeApp, postgres_server: LocalPostgres, tmp_path: Path, redis_url: str, start: Any, start_celery: Any
+) -> None:
+    with celery.Celery(broker=redis_url, backend=redis_url, set_as_current=False) as app:
+        theirs = Incidents(app, postgres_server, tmp_path, partial(start_celery, OBSERVED)).observe()
+
+    start_ours = partial(start, command=BROOQ_WORKER, REDIS_URL=redis_url, WORKER="brooq")
+    ours = Incidents(make_app(result_backend=redis_url), postgres_server, tmp_path, start_ours).observe()
+
+    assert compare(theirs, ours) == documented_differences(of_incidents=True)
