@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextvars
 import json
+import math
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -22,6 +23,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.claim import Claim, claim_state
+from sqlalchemy_brooq.config import has_default_grace
 from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.db.connecting import CONNECT_TIMEOUT, check_out, limit_connect, reconnect_delays
 from sqlalchemy_brooq.db.errors import format_error, is_transient, standard_errors
@@ -59,6 +61,7 @@ __all__ = [
     "Topic",
     "format_error",
     "handler_thread",
+    "has_default_grace",
     "qualified_name",
     "register",
     "to_jsonb",
@@ -202,6 +205,22 @@ class RunningJob:
     def has_ended(self) -> bool:
         """Whether the worker has abandoned the handler, as after a cancellation. `Claim.check` then raises."""
         return self._attempt.is_abandoned
+
+    def delaying_shutdown(self) -> AbstractContextManager[None]:
+        """Return a context manager for the whole handler. A signal waits for it, unless ``shutdown_grace`` is set."""
+        self._attempt.outlasts_grace = True
+        return self._tracker.task_status.running(self._attempt)
+
+    def set_time_limit(self, seconds: float | None) -> None:
+        """Have the supervisor kill the process if it is frozen after *seconds*. ``None`` removes the limit.
+
+        Any thread may call this, within `delaying_shutdown`.
+        """
+        self._tracker.task_status.set_deadline(self._attempt, time.monotonic() + seconds if seconds else math.inf)
+
+    def set_repeatable(self, is_repeatable: bool) -> None:
+        """Say whether the task would start again if this attempt were cut short, so that the log is right."""
+        self._attempt.is_repeatable = is_repeatable
 
     def confirm(self) -> None:
         """Ask the database whether the worker still owns the job. During an outage, wait as long as the lease holds.

@@ -488,7 +488,7 @@ class Queue:
         """Stop the worker gracefully.
 
         Running handlers have ``shutdown_grace`` to finish, and are then interrupted. If a handler ignores the
-        interruption, its job runs again after its lease expires. Then the lifespans are left.
+        interruption, its job is requeued after its lease expires. Then the lifespans are left.
 
         Returns:
             A report of unfinished work, or ``None`` if no worker was running.

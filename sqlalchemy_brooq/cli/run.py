@@ -302,7 +302,7 @@ def _shutdown_problems(report: StopReport) -> Iterator[str]:
     if report.abandoned:
         yield f"{pluralize(report.abandoned, 'handler')} did not stop: see the log for the jobs and their outcomes"
     if report.unwritten:
-        consequence = "unfinished jobs will run again, at the latest when their leases expire"
+        consequence = "those jobs are recovered as after a crash, at the latest when their leases expire"
         yield f"{pluralize(report.unwritten, 'outcome')} could not be written: {consequence}"
 
 

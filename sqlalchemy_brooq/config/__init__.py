@@ -222,10 +222,17 @@ class Config(Settings):
             derived.append("max_execution_timeout")
             if values["attempt_timeout"] == NEVER:
                 values["max_execution_timeout"] = NEVER
+        if "shutdown_grace" not in given:
+            derived.append("shutdown_grace")
         return values | {"_derived": frozenset(derived)}
 
 
 SETTINGS: Final = declared_settings(Config)
+
+
+def has_default_grace(config: Config) -> bool:
+    """Return whether ``shutdown_grace`` was not set, not even to its default value."""
+    return "shutdown_grace" in config._derived  # noqa: SLF001
 
 
 def _drop_copied_defaults(given: dict[str, Any]) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar
 
 from sqlalchemy.exc import OperationalError
 
+from sqlalchemy_brooq.config import has_default_grace
 from sqlalchemy_brooq.db.transactions import wait_for_database
 from sqlalchemy_brooq.errors import LifecycleError
 from sqlalchemy_brooq.runtime.lifecycle import QueueState
@@ -162,7 +163,10 @@ class QueueGroup:
         def is_forced() -> bool:
             return signals.count > handled
 
-        drains = self._in_threads(lambda queue: self.workers[queue].drain())
+        def may_extend(queue: QueueState) -> bool:
+            return bool(handled) and signals.may_extend_grace and has_default_grace(queue.config)
+
+        drains = self._in_threads(lambda queue: self.workers[queue].drain(partial(may_extend, queue)))
         while wait(drains, SIGNAL_POLL_INTERVAL).not_done:
             if is_forced():
                 for worker in self.workers.values():

@@ -19,11 +19,13 @@ from sqlalchemy.exc import OperationalError
 
 from sqlalchemy_brooq.cli.errors import ApplicationError
 from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, STACKS_SIGNAL, Channel
+from sqlalchemy_brooq.config import has_default_grace
 from sqlalchemy_brooq.errors import ConfigError, SchemaMismatch, find_exception
 from sqlalchemy_brooq.runtime.group import QueueGroup
 from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.execution.retirement import Cause
+from sqlalchemy_brooq.worker.execution.taskstatus import TaskStatus
 from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
@@ -56,6 +58,8 @@ class SupervisedWorker:
         self._shutdown_grace = 0.0
         self._collectors: dict[str, Callable[[], Any]] = {}
         self._signals = StopSignals(once=True, exiting=True)
+        self._task_status = TaskStatus(self._send_task_status)
+        self._has_default_grace = False
         self._is_first = True
         self._group: QueueGroup | None = None
         self._exited_workers: Sequence[str] = ()
@@ -86,6 +90,7 @@ class SupervisedWorker:
 
         self._group, config = group, group.config
         self._shutdown_grace = max(queue.config.shutdown_grace for queue in group.queues).total_seconds()
+        self._has_default_grace = any(has_default_grace(queue.config) for queue in group.queues)
         self._collectors = {
             "health": group.health_report,
             "metrics": lambda: serialize_metrics(group.metrics.collect_local()),
@@ -100,6 +105,7 @@ class SupervisedWorker:
         options = replace(
             options,
             schedules=self._is_first or not options.burst,
+            task_status=self._task_status,
             on_drained=lambda: self._channel.send("drained"),
             on_burst_error=lambda text: self._channel.send("burst_error", text=text),
             on_created=lambda name: self._channel.send("worker", name=name),
@@ -138,6 +144,10 @@ class SupervisedWorker:
         while True:
             time.sleep(min(1.0, lease / _ALIVE_MESSAGES_PER_LEASE))
             self._channel.send("alive")
+            self._task_status.report()
+
+    def _send_task_status(self, delays_shutdown: bool, deadline: float) -> None:
+        self._channel.send("tasks", awaited=delays_shutdown and self._has_default_grace, deadline=deadline)
 
     def _listen(self) -> None:
         for message in self._channel.receive(block=True):
@@ -150,6 +160,8 @@ class SupervisedWorker:
                     self._on_exited(names)
                 case {"type": "crashed", "text": text}:
                     log.error("the previous %s", text, extra={"brooq_event": LogEvent.PROCESS_CRASHED.value})
+                case {"type": "limit_grace"}:
+                    self._signals.may_extend_grace = False
                 case {"type": "force_stop"}:
                     self._signals.force_stop()
                 case {"type": "request", "name": name}:
@@ -186,6 +198,7 @@ class SupervisedWorker:
             if time.monotonic() >= deadline:
                 return
             time.sleep(0.01)
+        self._signals.may_extend_grace = False
         os.kill(os.getpid(), signal.SIGTERM)
         time.sleep(self._shutdown_grace + EXIT_TIMEOUT)
         os.killpg(os.getpid(), signal.SIGKILL)  # as the supervisor would have

@@ -22,7 +22,7 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import Message, Replica, State, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, State, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize
@@ -133,14 +133,7 @@ class Supervisor:
     def _run_due_actions(self) -> None:
         now = time.monotonic()
         for process in self._processes.values():
-            if process.kill_at <= now:
-                log.error("%r did not stop in time; killing it, its leases will expire", process)
-                process.kill()
-            elif process.silence > process.max_silence:
-                is_starting = process.state is State.STARTING
-                hint = " while starting, perhaps in a lifespan that holds the GIL" if is_starting else ""
-                log.error("%r has been silent for a whole lease%s; killing it", process, hint)
-                process.kill_frozen()
+            _kill_if_overdue(process, now)
         for replica in self._replicas:
             _make_room(replica, now)
             _report_crashes(replica)
@@ -213,7 +206,7 @@ class Supervisor:
         for replica in self._replicas:
             replica.reset_delay()
         for process in self._processes.values():
-            process.stop()
+            process.stop_within_grace()
 
     # Rolling restart
 
@@ -270,6 +263,8 @@ class Supervisor:
                     process.advance(State.CLAIMING)
                 case "ready":
                     self._on_ready(process, message)
+                case "tasks":
+                    process.has_awaited_task, process.task_deadline = message["awaited"], message["deadline"]
                 case "metrics":
                     self._metrics.update(process.pid, process.index, message["value"])
                 case "response":
@@ -492,6 +487,23 @@ def _has_terminal() -> bool:
     return True
 
 
+def _kill_if_overdue(process: WorkerProcess, now: float) -> None:
+    """Kill *process* if it has not stopped in time, or is frozen."""
+    if process.extends_grace:
+        process.kill_at = max(process.kill_at, now + EXIT_TIMEOUT)
+    if process.kill_at <= now:
+        log.error("%r did not stop in time; killing it, its leases will expire", process)
+        process.kill()
+    elif process.silence > process.max_silence:
+        is_starting = process.state is State.STARTING
+        hint = " while starting, perhaps in a lifespan that holds the GIL" if is_starting else ""
+        log.error("%r has been silent for a whole lease%s; killing it", process, hint)
+        process.kill_frozen()
+    elif process.is_frozen_past_deadline(now):
+        log.error("%r is frozen past the time_limit of a task, as by a call that holds the GIL; killing it", process)
+        process.kill_frozen()
+
+
 def _make_room(replica: Replica, now: float) -> None:
     """Stop a process with a stuck handler if *replica* has had no ready replacement for `REPLACEMENT_TIMEOUT`.
 
@@ -499,14 +511,14 @@ def _make_room(replica: Replica, now: float) -> None:
     """
     stuck = [process for process in replica.retiring if "stuck" in process.causes]
     is_served = replica.process is not None and replica.process.state is State.READY
-    is_exit_near = any(process.state is not State.RETIRING for process in replica.retiring)
+    is_exit_near = any(each.state is not State.RETIRING and not each.extends_grace for each in replica.retiring)
     if not stuck or is_served or is_exit_near:
         replica.stalled_since = None
     elif replica.stalled_since is None:
         replica.stalled_since = now
     elif now >= replica.stalled_since + REPLACEMENT_TIMEOUT:
         log.error("%r has a stuck handler and no replacement yet; stopping it to make room", stuck[-1])
-        stuck[-1].stop()
+        stuck[-1].stop_within_grace()
 
 
 def _report_crashes(replica: Replica) -> None:

@@ -7,6 +7,8 @@ The channel is a socket pair that carries one JSON message per line::
                    lease}
       broken      {}                       the application raised an exception while loading
       alive       {}                       sent several times per lease
+      tasks       {awaited, deadline}      whether a running Celery task may outlast the grace period, and the
+                                           monotonic time of the earliest time_limit
       retiring    {cause}                  the worker claims no more jobs: "stuck", "max_jobs" or "max_memory"
       drained     {}                       exiting, because a retiring worker or a burst has no jobs left
       burst_error {text}                   the burst leaves a crashing job behind, and must end with this error
@@ -22,6 +24,7 @@ The channel is a socket pair that carries one JSON message per line::
       exited      {workers}                the worker names of processes that have died within the last lease
       crashed     {text}                   a crash to write to the application's log
       request     {name}                   "health", "metrics" or "table_metrics"
+      limit_grace {}                       no task may outlast the grace period
       force_stop  {}                       equivalent to a second signal
 
 After a package upgrade, a running supervisor spawns workers of the new version. Messages and fields may therefore be
@@ -52,6 +55,8 @@ EXIT_TIMEOUT: Final = 15.0
 STACKS_SIGNAL: Final = 3
 """SIGQUIT, on which a worker prints its Python stacks. Windows imports this module, but lacks the name."""
 
+_FROZEN_AFTER: Final = 5.0
+"""Seconds of silence after a task's deadline, from which a worker counts as frozen and not just as busy."""
 _STACKS_TIME: Final = 0.25
 """Seconds that a frozen worker has to print its stacks."""
 _READ_SIZE: Final = 1 << 16
@@ -105,6 +110,9 @@ class WorkerProcess:
         self.silence = 0.0
         """Seconds since the last message."""
         self.max_silence = math.inf
+        self.task_deadline = math.inf
+        self.has_awaited_task = False
+        self._may_extend_grace = True
         self.pending_requests: dict[str, Future[Any]] = {}
         self._lock = threading.Lock()
 
@@ -125,6 +133,15 @@ class WorkerProcess:
     def __repr__(self) -> str:
         return f"process {self.index} (pid {self.pid})"
 
+    @property
+    def extends_grace(self) -> bool:
+        """Whether the process has a task for which it may wait beyond its grace period."""
+        return self.has_awaited_task and self._may_extend_grace
+
+    def is_frozen_past_deadline(self, now: float) -> bool:
+        """Return whether the process cannot enforce a task's time limit itself, because a call holds the GIL."""
+        return min(self.silence, now - self.task_deadline) > _FROZEN_AFTER
+
     def advance(self, state: State) -> None:
         """Enter *state*, unless the process is past it. The messages of a worker's threads can arrive in any order."""
         self.state = max(self.state, state)
@@ -140,8 +157,15 @@ class WorkerProcess:
             self.expect_exit(State.STOPPING)
             self.send_signal(signal.SIGTERM)
 
+    def stop_within_grace(self) -> None:
+        """Like `stop`, but no task may outlast the grace period."""
+        self._may_extend_grace = False
+        self.channel.send("limit_grace")
+        self.stop()
+
     def force_stop(self) -> None:
         """End the grace period after `stop`."""
+        self._may_extend_grace = False
         self.kill_at = min(self.kill_at, time.monotonic() + EXIT_TIMEOUT)
         # Supervised workers ignore a second signal, because an init system may signal them as well.
         self.channel.send("force_stop")
@@ -159,7 +183,7 @@ class WorkerProcess:
 
     def kill(self) -> None:
         """Send SIGKILL to the process, and to the subprocesses of its handlers."""
-        self.kill_at = self.max_silence = math.inf
+        self.kill_at = self.task_deadline = self.max_silence = math.inf
         # The worker leads its own process group, whose ID is not reused while it has a member. So this is safe even
         # after the worker was reaped.
         with suppress(OSError):

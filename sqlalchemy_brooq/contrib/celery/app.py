@@ -129,10 +129,11 @@ class Celery(celery.Celery):
         process.prepare_thread(self)
         if job.owns_process:
             internals.forbid_waiting_for_results()
-        if extension.OPAQUE_KEY in claim.payload:
-            handle_message(self, self._sender, job)
-        else:
-            process.call_in_new_thread(self, lambda: self._beat.handle_tick(claim))
+        with job.delaying_shutdown():
+            if extension.OPAQUE_KEY in claim.payload:
+                handle_message(self, self._sender, job)
+            else:
+                process.call_in_new_thread(self, lambda: self._beat.handle_tick(claim))
 
     def _run_process(self) -> Iterator[None]:
         with process.running(self):

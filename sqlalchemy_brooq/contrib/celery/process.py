@@ -119,11 +119,11 @@ def call_in_new_thread(app: Any, function: Callable[[], object]) -> None:
 
 def report_differences(app: Any, config: brooq.Config) -> None:
     """Log what the application would get from Celery's worker, and does not get from this one."""
-    message = (
-        "Celery tasks run in threads, %d per process: a time limit is not raised inside a blocked call, and a task that"
-        " outlasts shutdown_grace (%g s) is lost unless it has acks_late"
-    )
-    log.info(message, config.workers, config.shutdown_grace.total_seconds())
+    message = "Celery tasks run in threads, %d per process: a time limit is not raised inside a blocked call"
+    log.info(message, config.workers)
+    if not extension.has_default_grace(config):
+        message = "shutdown_grace is set: in a deploy, a Celery task without acks_late is lost after %g s"
+        log.info(message, config.shutdown_grace.total_seconds())
     if ignored := [f"{name} ({names})" for name in _IGNORED_SIGNALS if (names := _receiver_names(name))]:
         log.warning("these Celery signals are never sent, so their receivers will not run: %s", ", ".join(ignored))
     if ignored := list(_ignored_options(app)):

@@ -187,6 +187,7 @@ class Execution:
         counters = {_CRASHES: crashes, _REQUEUES: self._claim.requeues} if self._claim.requeues else {}
         # Set on_failure again: a replay copies it from its original, where `_end_reported` may have removed it.
         self._job.update({STARTED: True, **counters}, on_failure=queue_topic(self._message.queue))
+        self._job.set_repeatable(self._task.acks_late)
 
     def _guard_canvas(self) -> AbstractContextManager[None]:
         self.fence.check()
@@ -199,6 +200,7 @@ class Execution:
         """
         hard, soft = self._request["timelimit"]
         run_task = partial(internals.run_task, self._task, self._request)
+        self._job.set_time_limit(hard)
         try:
             with ExitIfForked():
                 return call_within_limits(
@@ -211,6 +213,8 @@ class Execution:
             self._kill(WorkerLostError(f"the task has exited with {exit_.code!r}"))
         except HardLimitReached:
             pass
+        finally:
+            self._job.set_time_limit(None)
         # Not in the except block: as __context__, the old exception would keep the task's variables and locks alive.
         raise self._claim.cause or brooq.LeaseLost("the task was killed")
 
@@ -226,6 +230,7 @@ class Execution:
             store = partial(internals.store_error, self._task, self._request, error)
             wait([ThreadFuture(store, "celery")], _STORE_TIMEOUT)
         self._job.abandon(error)
+        self._job.set_time_limit(None)
 
     def _fail(self, error: Exception) -> NoReturn:
         """Tell Celery about a failure that its tracer has not reported, and make the job dead.

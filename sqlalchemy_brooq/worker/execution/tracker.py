@@ -20,6 +20,7 @@ from sqlalchemy_brooq.worker.execution.attempt import Attempt, Stage, outcome_of
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.retirement import Retirement
 from sqlalchemy_brooq.worker.execution.stacks import as_traceback
+from sqlalchemy_brooq.worker.execution.taskstatus import TaskStatus
 from sqlalchemy_brooq.worker.store import MAX_CHUNK_SIZE
 
 _MAX_CHUNK_CHARS: Final = 2**23
@@ -36,6 +37,7 @@ class AttemptTracker:
         resolver: Is woken when a committed outcome may unblock a child, or needs a failure hook.
         limited: The topics with limits. Is told when an attempt finishes, because its topic may have room again.
         retirement: Retires the process. ``None`` if the process belongs to the application.
+        task_status: Tells the supervisor about the tasks of extensions.
     """
 
     def __init__(
@@ -46,8 +48,10 @@ class AttemptTracker:
         resolver: threading.Event,
         limited: LimitedTopics,
         retirement: Retirement | None = None,
+        task_status: TaskStatus | None = None,
     ) -> None:
         self.worker = worker
+        self.task_status = task_status or TaskStatus()
         self.reporter = reporter
         self.outcomes = OutcomeBuffer(dispatcher)
         self.logins = LoginHistory()

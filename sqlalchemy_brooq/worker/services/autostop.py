@@ -14,6 +14,7 @@ from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.execution.attempt import Handler
 from sqlalchemy_brooq.worker.execution.executor import Executor
 from sqlalchemy_brooq.worker.execution.retirement import Retirement
+from sqlalchemy_brooq.worker.execution.taskstatus import TaskStatus
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.services.scheduler import Scheduler
@@ -78,6 +79,8 @@ class RunOptions:
     """Resident memory of the process, in bytes."""
     retirement: Retirement | None = None
     """Retires the process. ``None`` if the process belongs to the application, and so must not end."""
+    task_status: TaskStatus | None = None
+    """Tells the supervisor, if there is one, about the tasks of extensions."""
     on_drained: Callable[[], None] = lambda: None
     """Called when the worker owns no jobs and takes no more, and then repeatedly until the worker is stopped."""
     exit_timer: ExitTimer | None = None

@@ -77,6 +77,10 @@ def committed_jobs(engine: Engine) -> list[brooq.Job]:
         return list(session.scalars(select(brooq.Job).order_by(brooq.Job.id)))
 
 
+def calls(directory: Path) -> list[str]:
+    return sorted((directory / "calls").read_text().split()) if (directory / "calls").exists() else []
+
+
 def states(engine: Engine) -> list[str]:
     return [job.state for job in committed_jobs(engine)]
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
+import re
 import signal
 import time
 from contextlib import nullcontext
@@ -13,7 +15,11 @@ from celery.result import EagerResult, allow_join_result
 from sqlalchemy import create_engine
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.config import SETTINGS
 from sqlalchemy_brooq.contrib.celery import Celery
+
+if grace := os.environ.get("DEFAULT_GRACE"):
+    object.__setattr__(SETTINGS["shutdown_grace"], "default", grace)
 
 queue = brooq.Queue(create_engine(os.environ["DATABASE_URL"]))
 redis = os.environ.get("REDIS_URL")
@@ -44,6 +50,23 @@ def await_file(name: str) -> None:
     note(f"awaiting-{name}")
     while not Path(name).exists():
         time.sleep(0.01)
+
+
+@queue.task(topic="native")
+def native() -> None:
+    note("native")
+    brooq.current_claim().wait(600)
+
+
+@app.task(name="backtrack", time_limit=0.5)
+def backtrack() -> None:
+    re.match(r"(a+)+$", "a" * 64 + "!")
+
+
+@app.task(name="freeze")
+def freeze(seconds: int) -> None:
+    await_file("freeze")
+    ctypes.PyDLL(None).sleep(seconds)
 
 
 @app.task(name="crash", acks_late=True)

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.testing import advance, enqueued, interrupt
-from tests.contrib.celery.conftest import MakeApp, Run, add, committed_jobs, states
+from tests.contrib.celery.conftest import MakeApp, Run, add, calls, committed_jobs, states
 from tests.support.queues import all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -27,10 +27,6 @@ pytestmark = pytest.mark.extended
 def expire_leases(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(update(brooq.Job).where(brooq.Job.state == "processing").values(locked_until=func.now()))
-
-
-def calls(directory: Path) -> list[str]:
-    return sorted((directory / "calls").read_text().split()) if (directory / "calls").exists() else []
 
 
 def test_rate_limit_is_shared_by_the_queues_that_calls_choose(app: Any, engine: Engine, make_app: MakeApp) -> None:
