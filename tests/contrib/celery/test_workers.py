@@ -148,7 +148,7 @@ def test_task_abandoned_by_a_deployment_is_lost(app: Any, engine: Engine, tmp_pa
 def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, engine: Engine, start: Any) -> None:
     app.send_task("limited", ["limited"])
     app.send_task("note", ["next"], countdown=1)
-    worker = start("--processes", "1", "--workers", "1")
+    worker = start("--workers", "1")
 
     eventually(lambda: states(engine) == ["dead", "done", "done"])
     worker.end(timeout=WAIT_TIMEOUT)
@@ -159,11 +159,11 @@ def test_burst_goes_on_without_a_delay_after_each_time_limit(app: Any, engine: E
         app.send_task("limited", [f"limited-{index}"])
     app.send_task("note", ["next"])
 
-    worker = start("--burst", "--processes", "1", "--workers", "1")
+    worker = start("--burst", "--workers", "1")
 
     assert worker.process.wait(WAIT_TIMEOUT) == 0
     assert states(engine) == ["dead"] * 3 + ["done"] * 4  # with a report job for each time limit
-    assert worker.err.count("replacing it") == 3
+    assert worker.err.count("its process retires, because") == 3
     assert "restarting" not in worker.err
     assert "run again" not in worker.err
 
@@ -175,7 +175,9 @@ def test_process_exits_after_a_time_limit_once_its_other_tasks_have_ended(
     app.send_task("await", ["release"], queue="mail")
     app.send_task(name, ["never"], queue="mail", time_limit=0.3)
     app.send_task("note", ["next"], queue="mail")
-    worker = start("--workers", "2", QUEUE_SHUTDOWN_GRACE="0s", QUEUE_WATCHDOG_GRACE="100ms", QUEUE_PREFETCH="5")
+    worker = start(
+        "--processes=0", "--workers", "2", QUEUE_SHUTDOWN_GRACE="0s", QUEUE_WATCHDOG_GRACE="100ms", QUEUE_PREFETCH="5"
+    )
     eventually(lambda: states(engine)[:3] == ["processing", "dead", "pending"])
 
     (tmp_path / "release").touch()
