@@ -66,6 +66,9 @@ MAX_NAME_LENGTH: Final = 255
 """The maximum length of a topic or a key."""
 MAX_ERROR_LENGTH: Final = 4_000
 """The maximum length of ``last_error``, a stored traceback or a progress message."""
+SUSPICIOUS_REQUEUES: Final = 3
+"""From this many requeues on, the log, ``check`` and the dashboard report that a job keeps killing its worker."""
+
 MAX_ERRORS: Final = 10
 """How many failed attempts ``errors`` lists."""
 PAYLOAD_CLEARED: Final = "payload_cleared"

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cached_property
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import fetch_rows
@@ -18,11 +18,23 @@ from sqlalchemy_brooq.db.transactions import Transactions
 MINUTE: Final = timedelta(minutes=1)
 MINUTES: Final = 60
 RECENT_MINUTES: Final = 10
-"""The period over which rates are averaged."""
+"""The longest period over which a speed is averaged."""
+MIN_SPEED_MINUTES: Final = 3
+SPEED_SAMPLE_SIZE: Final = 30
+"""A speed is averaged over as few minutes as contain this many jobs, so that it follows a change quickly."""
+MISSED_JOBS: Final = 5
+"""A topic has lost its speed once it has finished nothing for as long as this many jobs used to take."""
 LATE_SECONDS: Final = 60
 """A topic is late once its oldest ready job has waited for this many seconds."""
 STEADY_SHARE: Final = 0.05
-"""The backlog is steady if the enqueued and finished counts differ by at most this fraction, or by one job."""
+"""The backlog is steady if the enqueued and finished counts differ by at most this fraction."""
+
+
+class Trend(NamedTuple):
+    """How a backlog changes. It is ``empty`` without ready jobs, even if many are scheduled for later."""
+
+    direction: Literal["empty", "growing", "shrinking", "steady"]
+    per_minute: int = 0
 
 
 @dataclass(frozen=True)
@@ -42,6 +54,14 @@ class Traffic:
             for topic, series in self.throughput.topics.items()
         }
 
+    @cached_property
+    def processed(self) -> Mapping[str, Sequence[int]]:
+        """The jobs that are done or dead. Cancellations say nothing about the speed of the workers."""
+        return {
+            topic: [done + dead for done, dead in zip(series.done, series.dead, strict=True)]
+            for topic, series in self.throughput.topics.items()
+        }
+
     def per_minute(self, counts: Sequence[int]) -> float:
         """Return the jobs per minute for *counts*, the latest minutes of a series. The last minute is not over yet."""
         return sum(counts) / ((self.as_of - self.throughput.bucket_starts[-len(counts)]) / MINUTE)
@@ -53,10 +73,10 @@ class Backlog:
     Attributes:
         enqueued, finished: Jobs in each of the `minutes`.
         recently_enqueued, recently_finished: Jobs in the last `RECENT_MINUTES`.
-        enqueue_rate, finish_rate: Jobs per minute in that period.
-        moving: The number of ready jobs in the topics that have recently finished jobs.
+        ready: The number of ready jobs, as far as it `is_known`.
+        moving: The number of ready jobs in the topics that finish jobs at a known speed.
         time_left: How long the slowest of those topics needs for the jobs that are ready now.
-        stalled: The number of ready jobs in each topic that is paused, held or unserved, or is late and finishes none.
+        stalled: The number of ready jobs in each topic that is paused, held or unserved, or is late and runs none.
         unestimated: The number of other ready jobs, which have no forecast, such as a backfill between two batches.
     """
 
@@ -66,8 +86,8 @@ class Backlog:
         self.finished = _add_up(traffic.finished, topics)
         self.recently_enqueued = sum(self.enqueued[-RECENT_MINUTES:])
         self.recently_finished = sum(self.finished[-RECENT_MINUTES:])
-        self.enqueue_rate = traffic.per_minute(self.enqueued[-RECENT_MINUTES:])
-        self.finish_rate = traffic.per_minute(self.finished[-RECENT_MINUTES:])
+        self._processed = _add_up(traffic.processed, topics)
+        self.ready = sum(topic.ready or 0 for topic in topics)
         self.is_estimated = traffic.is_estimated
         self.is_known = all(topic.ready is not None for topic in topics)
         self.has_held_keys = False
@@ -78,23 +98,34 @@ class Backlog:
         for topic in topics:
             if not topic.ready:
                 continue
-            if speed := _current_speed(traffic, topic):
+            speed = _current_speed(traffic, topic)
+            is_late = (topic.oldest_ready_seconds or 0) >= LATE_SECONDS
+            if speed and not topic.crashing_job_id:
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
                 self.has_held_keys |= bool(topic.held_keys)
-            elif _is_stopped(topic) or (topic.oldest_ready_seconds or 0) >= LATE_SECONDS:
+            elif _is_stopped(topic) or (is_late and not speed and not topic.in_flight):
                 self.stalled[topic.topic] = topic.ready
             else:
                 self.unestimated += topic.ready
 
     @property
-    def trend(self) -> Literal["empty", "growing", "shrinking", "steady"]:
-        """How the backlog changes. It is ``empty`` without ready jobs, even if many are scheduled for later."""
-        if self.is_known and not (self.moving or self.stalled or self.unestimated):
-            return "empty"
-        if abs(self.recently_enqueued - self.recently_finished) <= max(STEADY_SHARE * self.recently_finished, 1):
-            return "steady"
-        return "growing" if self.enqueue_rate > self.finish_rate else "shrinking"
+    def trend(self) -> Trend | None:
+        """The trend of the last two full minutes, or ``None`` if they have none or the current minute contradicts it.
+
+        The minutes are not averaged, because one bulk enqueue or cancel would then look like a lasting rate.
+        """
+        if self.is_known and not self.ready:
+            return Trend("empty")
+        earlier, last, current = (self.enqueued[minute] - self.finished[minute] for minute in (-3, -2, -1))
+        tolerance = STEADY_SHARE * self._processed[-2]
+        growth, decline = min(earlier, last), self._processed[-2] - self.enqueued[-2]
+        # A growth above the number of ready jobs consists of jobs that are scheduled or blocked.
+        if tolerance < growth <= self.ready and current >= -tolerance:
+            return Trend("growing", growth)
+        if decline > tolerance >= current and self.moving:
+            return Trend("shrinking", decline)
+        return Trend("steady") if max(abs(earlier), abs(last), abs(current)) <= tolerance else None
 
 
 def get_traffic(transactions: Transactions, *, timeout: timedelta) -> Traffic:
@@ -125,11 +156,14 @@ def _is_stopped(topic: TopicOverview) -> bool:
 
 def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:
     """Return how many jobs of *topic* finish per minute; zero if it has stopped."""
-    recent = traffic.finished.get(topic.topic, [])[-RECENT_MINUTES:]
+    recent = traffic.processed.get(topic.topic, [])[-RECENT_MINUTES:]
     if _is_stopped(topic) or not any(recent):
         return 0
     if topic.held_keys and not any(recent[-2:]):
         return 0  # the other keys have finished, so their speed says nothing about the jobs that are left
-    # The idle minutes before a burst say nothing about its speed.
-    first = next(index for index, count in enumerate(recent) if count)
-    return traffic.per_minute(recent[first:])
+    while len(recent) > MIN_SPEED_MINUTES and sum(recent[1:]) >= SPEED_SAMPLE_SIZE:
+        recent = recent[1:]
+    active = [index for index, count in enumerate(recent) if count]
+    speed = traffic.per_minute(recent[active[0] :])  # the idle minutes before a burst say nothing about its speed
+    idle_minutes = len(recent[active[-1] + 1 : -1])
+    return speed if idle_minutes * speed < MISSED_JOBS else 0

@@ -47,6 +47,7 @@ from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import JOB, validate_topic
 from sqlalchemy_brooq.models.overrides import describe_limits
+from sqlalchemy_brooq.states import SUSPICIOUS_REQUEUES
 from sqlalchemy_brooq.util import pluralize, short_repr
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import log
@@ -68,7 +69,6 @@ MIN_LEASE_GRACE: Final = timedelta(minutes=1)
 """An expired lease is a problem if its job is not requeued within this time, and within two reaper periods."""
 _NOT_COMPARED: Final = "skipped (only the newer sqlalchemy-brooq knows the definitions of this revision)"
 MAX_LISTED_TOPICS: Final = 10
-REQUEUE_THRESHOLD: Final = 3
 MAX_LISTED_JOBS: Final = 5
 MAX_LISTED_WORKERS: Final = 5
 MAX_LISTED_SCHEDULES: Final = 5
@@ -499,13 +499,14 @@ def _check_gone_workers(connection: Connection) -> Iterator[Finding]:
 
 
 def _check_requeues(connection: Connection) -> Iterator[Finding]:
-    rows = connection.execute(stats_sql.often_requeued(REQUEUE_THRESHOLD, MAX_LISTED_JOBS)).all()
+    rows = connection.execute(stats_sql.often_requeued(MAX_LISTED_JOBS)).all()
     if not rows:
-        yield _ok(f"no unfinished job was requeued {REQUEUE_THRESHOLD} times or more")
+        yield _ok(f"no unfinished job was requeued {SUSPICIOUS_REQUEUES} times or more")
         return
     jobs = ", ".join(f"{row.id} ({_format_topic(row.topic)}, {row.requeues:,} times)" for row in rows)
+    count = pluralize(rows[0].total, "job")
     yield _problem(
-        f"{pluralize(rows[0].total, 'job')} requeued {REQUEUE_THRESHOLD} times or more may be killing workers: {jobs}",
+        f"{count} requeued {SUSPICIOUS_REQUEUES} times or more may be killing workers: {jobs}",
         "look for crashes and out-of-memory kills in the workers' logs",
         "set max_requeues on the handler, or QUEUE_MAX_REQUEUES, so that such a job becomes dead",
         f"to stop one now: {_format_command(connection, 'cancel', str(rows[0].id))}",

@@ -9,7 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
@@ -19,7 +19,7 @@ from sqlalchemy import Executable
 
 from sqlalchemy_brooq.admin.jobs import JobView, QueryTimeout, RelatedJob, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, to_override
-from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, format_iso, from_json, indent_json
+from sqlalchemy_brooq.admin.redact import HIDDEN, NOT_IN_JSON, RawJson, Redactor, format_iso, from_json, indent_json
 from sqlalchemy_brooq.config.options import RATE_LIMITS
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
@@ -33,7 +33,7 @@ from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.models import StepKind
 from sqlalchemy_brooq.models.attribution import Attribution
 from sqlalchemy_brooq.models.overrides import apply_override
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, TERMINAL, JobState
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, SUSPICIOUS_REQUEUES, TERMINAL, UNSUCCESSFUL, JobState
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
@@ -216,6 +216,20 @@ class JobDetails(JobView):
     message_count: int
     parents: Relatives
     children: Relatives
+    replay_obstacle: Reason | None = field(metadata=NOT_IN_JSON)
+    """Why a finished job that has no replay cannot get one now."""
+
+    @property
+    def can_restart(self) -> bool:
+        """Whether a replay would continue earlier work, so that starting over makes a difference."""
+        has_messages = any(message.created_at for message in self.messages)
+        return self.state in UNSUCCESSFUL and bool(self.steps or self.batches or has_messages)
+
+    @property
+    def missing_messages(self) -> list[str]:
+        """The awaited messages that have not been sent."""
+        arrived = {message.name for message in self.messages if message.created_at}
+        return [name for name in self.awaited_messages if name not in arrived][:MAX_LISTED]
 
     @property
     def attributions(self) -> dict[str, Attribution]:
@@ -282,6 +296,7 @@ def get_details(
         messages=messages,
         message_count=message_rows[0].total if messages else 0,
         parents=parents,
+        replay_obstacle=_find_replay_obstacle(fetch, row, parents),
         children=_get_relatives(fetch, partial(jobs_sql.children, job_id)),
     )
     if details.state == JobState.PROCESSING:
@@ -322,6 +337,19 @@ def _get_relatives(fetch: _Fetch, select_up_to: Callable[[int], Executable]) -> 
     states = dict(Counter(row.state for row in counted))
     blocked = sum(row.is_blocked for row in counted)
     return Relatives([Relative(*row) for row in counted[:MAX_LISTED]], states, len(rows) > limit, blocked)
+
+
+def _find_replay_obstacle(fetch: _Fetch, job: Any, parents: Relatives) -> Reason | None:
+    if job.state not in TERMINAL or job.replay_id or not (parents.jobs or job.unique_key):
+        return None
+    with suppress(QueryTimeout):
+        for status in fetch(jobs_sql.job_status(job.id)):
+            if status.failure:
+                failed = (parent.id for parent in parents.jobs if parent.required and parent.state in UNSUCCESSFUL)
+                return Reason("parent", f"its {status.failure}", next(failed, None))
+            if status.holder_id:
+                return Reason("duplicate", "an unfinished job has the same unique key", status.holder_id)
+    return None
 
 
 # -- why a job is not running
@@ -372,6 +400,9 @@ def _explain_delayed(job: Any) -> Reason:
         return Reason("retry", f"waiting for a retry in {delay}")
     if job.is_sleeping:
         return Reason("sleep", f"sleeping; it continues in {delay}")
+    if job.requeues:  # it may not continue: a Celery task without acks_late ends at its next claim
+        code = "crashing" if job.requeues >= SUSPICIOUS_REQUEUES else "scheduled"
+        return Reason(code, f"it has lost its worker {pluralize(job.requeues, 'time')}, and is ready in {delay}")
     return Reason("scheduled", f"scheduled to {'run' if job.claimed_at is None else 'continue'} in {delay}")
 
 

@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, Self
+from typing import Any, Final, NamedTuple, Self
 from uuid import UUID
 
 from sqlalchemy import Executable, false, or_
@@ -26,9 +26,10 @@ from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql import search as search_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, Order, TimeBound, Waiting
+from sqlalchemy_brooq.db.sql.replays import has_replay
 from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.errors import BrooqError
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, TERMINAL, JobState, Lease
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, SUSPICIOUS_REQUEUES, TERMINAL, JobState, Lease
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import format_duration
 
@@ -64,6 +65,8 @@ class JobQuery:
     waiting: Waiting | None = None
     key: str | None = None
     """The exact idempotency key, or the unique key of an unfinished job."""
+    concurrency_key: str | None = None
+    hide_replayed: bool = False
     created_since: TimeBound | None = None
     created_until: TimeBound | None = None
     ended_since: TimeBound | None = None
@@ -87,7 +90,7 @@ class JobQuery:
     """Search finished jobs of any age, instead of the `DEFAULT_PERIOD`."""
 
     def __post_init__(self) -> None:
-        _validate_strings(self.search or "")
+        _validate_strings(self.search or "", self.concurrency_key or "")
         if self.search is not None and not 0 < len(self.search) <= MAX_SEARCH_LENGTH:
             raise InvalidQuery(f"the search text must have 1 to {MAX_SEARCH_LENGTH:,} characters")
         _validate_strings(*self.topics, self.key or "", self.error_type or "", self.error or "", self.error_group or "")
@@ -168,6 +171,8 @@ class JobQuery:
             *jobs_sql.match_topics(self.topics, self.key),
             *jobs_sql.match_states(self.possible_states, ended),
             *([] if self.waiting is None else [jobs_sql.match_waiting(self.waiting)]),
+            *([] if self.concurrency_key is None else [jobs_sql.match_concurrency_key(self.concurrency_key)]),
+            *([~has_replay()] if self.hide_replayed else []),
             *jobs_sql.match_range("created_at", self.created_since, self.created_until, now),
             *jobs_sql.match_range("updated_at", self.since, self.until, now),
             *(jobs_sql.match_payload(path.split("."), value) for path, value in self.payload),
@@ -249,6 +254,16 @@ class JobView:
         return BLOCKED if self.is_blocked else self.state.value
 
     @property
+    def is_crashing(self) -> bool:
+        """Whether the job is unfinished and keeps killing its worker."""
+        return self.state not in TERMINAL and self.requeues >= SUSPICIOUS_REQUEUES
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the job waits for a time, and not for a worker, its parents or a message."""
+        return self.state in CLAIMABLE and not (self.is_ready or self.is_blocked or self.awaited_messages)
+
+    @property
     def lease(self) -> Lease | None:
         """The current lease or, for a finished job, the last one."""
         return None if self.locked_by is None or self.locked_until is None else Lease(self.locked_by, self.locked_until)
@@ -307,6 +322,14 @@ class MatchCounts:
     def total(self) -> int:
         """The sum over all states."""
         return sum(self.states.values())
+
+
+class ReplayChoices(NamedTuple):
+    """Whether any selected job can be replayed, and whether ``restart`` and ``retry_steps`` would make a difference."""
+
+    can_replay: bool
+    can_restart: bool
+    can_retry_steps: bool
 
 
 def get_page(
@@ -399,9 +422,12 @@ def count_hooks(transactions: Transactions, ids: Collection[UUID], *, timeout: t
     return int(count)
 
 
-def has_failed_steps(transactions: Transactions, ids: Collection[UUID], *, timeout: timedelta) -> bool:
-    """Return whether one of the jobs *ids* is dead or canceled, has a failed step, and has no replay."""
-    return bool(fetch_rows(transactions, jobs_sql.first_with_failed_step(ids), timeout))
+def find_replay_choices(
+    transactions: Transactions, selection: JobQuery | Sequence[UUID], *, limit: int, timeout: timedelta
+) -> ReplayChoices:
+    """Return the ways in which up to *limit* selected jobs can be replayed."""
+    where = selection.conditions(bounded=True) if isinstance(selection, JobQuery) else [jobs_sql.match_ids(selection)]
+    return ReplayChoices(*fetch_rows(transactions, jobs_sql.replay_choices(where, limit), timeout)[0])
 
 
 def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, timeout: timedelta) -> list[UUID]:

@@ -9,12 +9,13 @@ The fields of the dataclasses are public: the commands and the HTTP API return t
 from __future__ import annotations
 
 import contextlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
 
 from sqlalchemy_brooq.admin.jobs import DEFAULT_PERIOD, QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.limits import Override, find_overrides, to_override
@@ -47,9 +48,13 @@ THROUGHPUT_SAMPLE_SIZE: Final = 25_000
 ESTIMATE_BYTES: Final = 16 * 2**20
 """How much of the table is read to estimate a count."""
 MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
-_LOOKUPS: Final = frozenset({"oldest_ready_seconds", "paused", "pause", "held", "held_keys", "override", "unserved"})
+DEAD_SEARCH_TIMEOUT: Final = timedelta(seconds=5)
+"""How long an estimate searches the whole table for dead jobs, which a sample would miss."""
+_LOOKUPS: Final = frozenset(
+    {"crashing_job_id", "oldest_ready_seconds", "paused", "pause", "held", "held_keys", "override", "unserved"}
+)
 """The fields of `TopicCounts` that are not job counts. They are cheap to look up, and are never estimated."""
-_WAITING: Final = ("ready", "scheduled", "blocked", "failed")
+_WAITING: Final = ("ready", "scheduled", "blocked", "failed", "crashing_job_id")
 
 _Queries: TypeAlias = dict[tuple[str, ...], AnySelect]
 """Maps the names of some fields of `TopicCounts` to the statement that selects them, with one row per topic."""
@@ -95,6 +100,8 @@ class TopicCounts:
     """The limits that were set at run time."""
     unserved: bool | None = False
     """Whether the topic has ready jobs and no live worker, and is not paused."""
+    crashing_job_id: UUID | None = None
+    """An unfinished job that keeps killing its worker."""
 
 
 @dataclass(slots=True)
@@ -102,8 +109,9 @@ class TopicStats(TopicCounts):
     """The counts shown by ``brooq-worker stats``."""
 
     dead: int | None = 0
+    """Dead jobs that have not been replayed."""
     dead_at_least: int | None = None
-    """If `dead` timed out, the dead jobs among the `DEAD_SAMPLE_SIZE` most recently finished."""
+    """If `dead` timed out, the dead jobs that were actually found."""
     estimated: Sequence[str] = ()
     """The names of the counts that timed out, and were extrapolated from a sample instead."""
 
@@ -121,6 +129,7 @@ class TopicOverview(TopicCounts):
     """Whether `last_day` comes from a `Throughput` that is estimated."""
     replayed_last_hour: int | None = 0
     """How many of the dead jobs of the last hour have been replayed."""
+    replayed_last_day: int | None = 0
     failure_share_last_hour: float | None = None
     """The failure rate, dead / (done + dead); ``None`` if it is unknown or there were no such jobs."""
     failure_share_last_day: float | None = None
@@ -155,7 +164,7 @@ class Throughput:
 
 @dataclass(frozen=True, eq=False)
 class DeadJobs:
-    """Up to `MAX_FAILURES` dead jobs, latest first: (id, topic, died_at).
+    """Up to `MAX_FAILURES` dead jobs, latest first: (id, topic, died_at as a Unix time, is_replayed).
 
     Dead jobs have no index of their own, so finding them scans all jobs that finished in the period. Several statistics
     therefore share one result.
@@ -258,7 +267,11 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
 
     Counts that time out are estimated. They are ``None`` if that times out too, as when the table is locked.
     """
-    queries: _Queries = {_WAITING: stats_sql.waiting(topics), ("dead",): stats_sql.dead(topics)}
+    queries: _Queries = {
+        _WAITING: stats_sql.waiting(topics),
+        ("crashing_job_id",): stats_sql.crashing_in_flight(topics),
+        ("dead",): stats_sql.dead(topics),
+    }
     queries |= _status_queries(topics) | {("last_hour",): stats_sql.finished(topics, timedelta(hours=1))}
     counts, timed_out = _count_by_topic(transactions, queries, timeout)
     common: dict[str, Any] = {name: None for names in timed_out for name in names}
@@ -267,7 +280,7 @@ def topic_stats(transactions: Transactions, topics: Collection[str] = (), *, tim
             for topic, values in _estimate(transactions, timed_out, max(timeout, MIN_ESTIMATE_TIMEOUT)).items():
                 counts[topic] |= values
             common = {"estimated": [name for name in common if name not in _LOOKUPS]}
-    return [TopicStats(topic, **counts[topic], **common) for topic in sorted(counts) if not topics or topic in topics]
+    return [TopicStats(topic, **common | counts[topic]) for topic in sorted(counts) if not topics or topic in topics]
 
 
 def measure_volume(transactions: Transactions, limit: int, *, timeout: timedelta) -> Volume:
@@ -285,11 +298,13 @@ def overview_counts(
     waiting = stats_sql.waiting(topics).add_columns(*stats_sql.count_scheduled_by_kind())
     queries: _Queries = {
         (*_WAITING, "failed_scheduled", "awaiting_message"): waiting,
+        ("crashing_job_id",): stats_sql.crashing_in_flight(topics),
         ("last_hour",): stats_sql.finished(topics, timedelta(hours=1)),
-        ("replayed_last_hour",): stats_sql.replayed_last_hour(topics),
+        ("replayed_last_hour",): stats_sql.replayed(topics, timedelta(hours=1), "replayed_last_hour"),
     }
     if last_day:
         queries["last_day",] = stats_sql.finished(topics, timedelta(days=1))
+        queries["replayed_last_day",] = stats_sql.replayed(topics, timedelta(days=1), "replayed_last_day")
     return _count_by_topic(transactions, queries, timeout)
 
 
@@ -297,7 +312,7 @@ def topic_overview(
     transactions: Transactions,
     topics: Collection[str],
     counts: Counts,
-    day: Throughput | None,
+    day: tuple[Throughput, DeadJobs] | None,
     *,
     timeout: timedelta,
 ) -> list[TopicOverview]:
@@ -313,14 +328,17 @@ def topic_overview(
     for topic, counted in counts.by_topic.items():
         values[topic] |= counted
     if day is not None:
-        for topic in {*topics, *values, *day.topics}:
-            series = day.topics.get(topic, _empty_series(0))
+        finished, dead = day
+        replayed = Counter(job.topic for job in dead.rows if job.is_replayed)
+        for topic in {*topics, *values, *finished.topics}:
+            series = finished.topics.get(topic, _empty_series(0))
             totals = {state.value: sum(getattr(series, state)) for state in FINISHED_STATES}
-            values[topic] |= {"last_day": totals, "is_last_day_estimated": day.is_estimated}
+            values[topic] |= {"last_day": totals, "is_last_day_estimated": finished.is_estimated}
+            values[topic]["replayed_last_day"] = replayed[topic]
     unknown: dict[str, Any] = {name: None for names in (*timed_out, *counts.timed_out) for name in names}
     if unknown and not values:
         raise QueryTimeout(f"counting jobs took longer than {format_duration(timeout)} and was canceled")
-    return [TopicOverview(topic, **values[topic], **unknown) for topic in sorted(topics or values)]
+    return [TopicOverview(topic, **unknown | values[topic]) for topic in sorted(topics or values)]
 
 
 def find_dead(
@@ -499,22 +517,39 @@ def _count_by_topic(transactions: Transactions, queries: _Queries, timeout: time
     return Counts(counts, timed_out)
 
 
-def _estimate(transactions: Transactions, queries: _Queries, timeout: timedelta) -> dict[str, dict[str, Any]]:
-    """Run *queries* on a sample of the table, and return the extrapolated values by topic."""
+def sample_scale(transactions: Transactions, timeout: timedelta) -> int:
+    """Return how many times larger the table is than a sample of `ESTIMATE_BYTES`."""
     with transactions() as connection:
         schema = translated_schema(connection)
     ((size,),) = fetch_rows(transactions, catalog_sql.table_size(schema), timeout)
-    scale = max(size // ESTIMATE_BYTES, 1)
+    return max(int(size) // ESTIMATE_BYTES, 1)
+
+
+def _estimate(transactions: Transactions, queries: _Queries, timeout: timedelta) -> dict[str, dict[str, Any]]:
+    """Run *queries* on a sample of the table, and return the extrapolated values by topic."""
+    scale = sample_scale(transactions, timeout)
     counts: defaultdict[str, dict[str, Any]] = defaultdict(dict)
     for names, exact in queries.items():
         statement = exact if _LOOKUPS.issuperset(names) else stats_sql.sampled(exact, 1 / scale)
         for row in fetch_rows(transactions, statement, timeout):
-            counts[row.topic] |= {name: _field_value(name, row, scale) for name in names}
-    if ("dead",) in queries:  # a sample would miss a few recent failures
+            values = {name: _field_value(name, row, scale) for name in names}
+            counts[row.topic] |= {name: value for name, value in values.items() if value is not None}
+    if ("dead",) in queries:
         with contextlib.suppress(QueryTimeout):
-            for topic, dead in fetch_rows(transactions, stats_sql.latest_dead(DEAD_SAMPLE_SIZE), timeout):
-                counts[topic] |= {"dead": max(dead, counts[topic].get("dead", 0)), "dead_at_least": dead}
+            _add_rare_dead(transactions, queries["dead",], counts, timeout)
     return counts
+
+
+def _add_rare_dead(
+    transactions: Transactions, exact: AnySelect, counts: defaultdict[str, dict[str, Any]], timeout: timedelta
+) -> None:
+    """Add the dead jobs that a sample has missed to *counts*: all of them if time allows, or else the recent ones."""
+    try:
+        for topic, dead in fetch_rows(transactions, exact, DEAD_SEARCH_TIMEOUT):
+            counts[topic] |= {"dead": dead, "dead_at_least": dead}
+    except QueryTimeout:
+        for topic, dead in fetch_rows(transactions, stats_sql.latest_dead(DEAD_SAMPLE_SIZE), timeout):
+            counts[topic] |= {"dead": max(dead, counts[topic].get("dead", 0)), "dead_at_least": dead}
 
 
 def _field_value(name: str, row: Any, scale: int = 1) -> Any:

@@ -1,4 +1,4 @@
-"""The limits and holds of one topic, and what keeps its jobs from running.
+"""The limits, holds and keys of one topic, and what keeps its jobs from running.
 
 The fields of the dataclass are public: the HTTP API returns them as JSON.
 """
@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
+from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.details import Reason
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
@@ -26,6 +27,32 @@ from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 
 MAX_LISTED_KEYS: Final = 10
+DOMINANT_JOBS: Final = 10
+DOMINANT_SHARE: Final = 0.5
+"""A key dominates its topic with more than this share of the ready jobs, if it has at least `DOMINANT_JOBS`."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadyKey:
+    """A concurrency key, its number of ready jobs, and their share of the topic's ready jobs."""
+
+    key: str
+    ready: int
+    share: float
+
+
+@dataclass(frozen=True, slots=True)
+class ReadyKeys:
+    """The concurrency keys of a topic that have the most ready jobs."""
+
+    largest: list[ReadyKey]
+    is_estimated: bool
+
+    def find_dominant(self, limits: TopicLimits) -> ReadyKey | None:
+        """Return the key whose jobs crowd out the others. With a limit per key there is none, as keys take turns."""
+        if limits.effective.keys() & KEY_LIMITS:
+            return None
+        return next((key for key in self.largest if key.share > DOMINANT_SHARE and key.ready >= DOMINANT_JOBS), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +113,19 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
         job_id = next((row.id for row in fetch(stats_sql.job_of_gone_worker(topic))), None)
         reasons.append(Reason("worker_gone", _describe_gone(gone, limits.effective), job_id))
     return TopicStatus(limits, holds, reasons)
+
+
+def count_ready_keys(transactions: Transactions, topic: str, redactor: Redactor, *, timeout: timedelta) -> ReadyKeys:
+    """Count the ready jobs of *topic* by key. If there are more than `MAX_EXACT_JOBS`, use a sample of the table."""
+    count = partial(stats_sql.ready_keys, topic, MAX_LISTED_KEYS)
+    rows, scale = fetch_rows(transactions, count(max_jobs=stats.MAX_EXACT_JOBS + 1), timeout), 1
+    if rows and rows[0].total > stats.MAX_EXACT_JOBS:
+        scale = stats.sample_scale(transactions, timeout)
+        rows = fetch_rows(transactions, count(fraction=1 / scale), timeout)
+    keys = [ReadyKey(row.key, row.ready * scale, row.ready / row.total) for row in rows if row.key]
+    if redactor.covers(["concurrency_key"]):
+        keys = [replace(each, key=HIDDEN) for each in keys]
+    return ReadyKeys(keys, is_estimated=scale > 1)
 
 
 def _explain_pause(pause: Any, redactor: Redactor) -> Reason:

@@ -1,4 +1,4 @@
-"""The commands that make changes: ``enqueue``, ``cancel``, ``replay``, ``retry``, ``pause`` and ``resume``."""
+"""Commands that make changes: ``enqueue``, ``send``, ``cancel``, ``replay``, ``retry``, ``pause`` and ``resume``."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ import click
 from sqlalchemy_brooq.admin import bulk
 from sqlalchemy_brooq.admin.bulk import Action, BulkResult, IdList, Selection
 from sqlalchemy_brooq.admin.jobs import JobQuery, QueryTimeout
+from sqlalchemy_brooq.admin.messages import parse_value, send_message
 from sqlalchemy_brooq.admin.stats import known_topics
 from sqlalchemy_brooq.cli import output
 from sqlalchemy_brooq.cli.errors import CommandError, UsageError
@@ -104,6 +105,29 @@ def enqueue_command(topic: str, payload: str, url: str | None, schema: str | Non
     except (InvalidJob, PayloadError) as error:
         raise UsageError(str(error)) from None
     click.echo(enqueued.id)
+
+
+@click.command("send", short_help="Send a message to a job.")
+@click.argument("job_id", type=job_id_type)
+@click.argument("name")
+@click.argument("text", metavar="[JSON]", default="null")
+@database_options
+def send_command(job_id: UUID, name: str, text: str, url: str | None, schema: str | None) -> None:
+    """Send the message NAME to a job, or to its latest replay.
+
+    JSON is the value. It defaults to null, and "-" reads it from stdin.
+
+    Exits with code 1 if the job does not exist, has finished, already has this message, or has timed out waiting.
+    """
+    try:
+        value = parse_value(sys.stdin.read() if text == "-" else text)
+        with connect(url, schema) as transactions:
+            delivery = send_message(transactions, job_id, name, value, timeout=timedelta(0))
+    except InvalidJob as error:
+        raise UsageError(str(error)) from None
+    if delivery.refusal:
+        raise CommandError(f"nothing was sent: {delivery.refusal}")
+    click.echo(f"sent {name!r} to {delivery.job_id}")
 
 
 @click.command("cancel", short_help="Cancel jobs.")

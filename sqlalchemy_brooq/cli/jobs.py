@@ -45,7 +45,7 @@ _STATS_COLUMNS: Final = (
     "DEAD>",
     "OLDEST>",
     "DONE/H>",
-    "",  # "paused", "held" or "no worker"
+    "",  # marks, such as "paused"
 )
 _WORKER_COLUMNS: Final = ("WORKER", "VERSION", "BUSY>", "SLOTS>", "UP>", "SEEN>", "TOPICS")
 _PROGRESS_WIDTH: Final = 20
@@ -227,6 +227,8 @@ def _job_row(job: JobView) -> list[str]:
     mark = "worker gone" if job.is_worker_gone else ""
     if job.replayed_by:
         mark = "replayed"
+    elif job.is_crashing:
+        mark = "crash loop"
     elif job.awaited_messages:
         mark = "waits for a message"
     return [str(job.id), job.topic, job.label, str(job.attempts), sign + output.format_age(abs(age)), mark]
@@ -281,7 +283,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         "waited": job.waited,
         "ran": job.ran,
         "worker": job.lease and job.lease.worker,
-        "warning": "its worker is gone" if job.is_worker_gone else None,
+        "warning": _join_lines(_warning_lines(job)),
         "lease until": _describe_lease(job),
         "chained by": job.chained_by,
         "replays": job.replays,
@@ -308,6 +310,13 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
 
 def _join_lines(lines: Iterator[str]) -> str | None:
     return "\n".join(map(output.escape, lines)) or None
+
+
+def _warning_lines(job: JobDetails) -> Iterator[str]:
+    if job.is_crashing:
+        yield "it keeps killing its worker"
+    if job.is_worker_gone:
+        yield "its worker is gone"
 
 
 def _describe_progress(progress: Progress) -> str:
@@ -393,12 +402,16 @@ def stats_command(
     elif rows := list(map(_stats_row, stats)):
         output.print_table(_STATS_COLUMNS, rows, shrink="TOPIC")
         for topic in stats:
+            if topic.crashing_job_id:
+                click.echo(output.escape(f"{topic.topic}: job {topic.crashing_job_id} keeps killing its worker"))
             if topic.pause:
                 click.echo(output.escape(f"{topic.topic} was paused {topic.pause}"))
             if topic.override:
                 click.echo(output.escape(f"{topic.topic} has the override {topic.override}"))
     else:
         click.echo("no jobs are waiting, running or dead, and none finished in the last hour", err=True)
+    if any(topic.estimated for topic in stats) and not as_json:
+        click.echo("estimates can miss rare jobs and topics: for exact counts, pass --timeout 0", err=True)
 
 
 def _stats_row(stats: TopicStats) -> list[str]:
@@ -411,8 +424,13 @@ def _stats_row(stats: TopicStats) -> list[str]:
     if stats.oldest_ready_seconds is not None:
         oldest = output.format_age(timedelta(seconds=stats.oldest_ready_seconds))
     counts = map(count, ("ready", "scheduled", "blocked", "in_flight", "failed", "dead"))
-    marks = {"paused": stats.paused, "held": stats.held, "no worker": stats.unserved}
-    mark = next((label for label, applies in marks.items() if applies), "")
+    marks = {
+        "paused": stats.paused,
+        "held": stats.held,
+        "no worker": stats.unserved,
+        "crash loop": stats.crashing_job_id,
+    }
+    mark = ", ".join(label for label, applies in marks.items() if applies)
     return [stats.topic, *counts, oldest, count("last_hour"), mark]
 
 

@@ -13,6 +13,7 @@ from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails
 from sqlalchemy_brooq.admin.durations import Durations
+from sqlalchemy_brooq.admin.jobs import QueryTimeout
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.redact import format_iso
 from sqlalchemy_brooq.admin.schedules import SchedulePage
@@ -47,7 +48,13 @@ def list_topics() -> schemas.TopicList:
 def show_topic(params: schemas.TopicParams) -> schemas.TopicDetails:
     """Show one topic, and what holds it back."""
     counts, status = current_backend().count_topic(params.name), current_backend().get_topic_status(params.name)
-    return schemas.TopicDetails(counts=counts, limits=status.limits, holds=status.holds, reasons=status.reasons)
+    try:
+        keys = current_backend().get_ready_keys(params.name)
+    except QueryTimeout:
+        keys = None
+    return schemas.TopicDetails(
+        counts=counts, ready_keys=keys, limits=status.limits, holds=status.holds, reasons=status.reasons
+    )
 
 
 @api.operation("POST", "/topics/{topic}/pause")
@@ -192,6 +199,15 @@ def run_job(job_id: UUID) -> JobDetails:
     """Make a scheduled or failed job ready now."""
     _apply_to_one("retry", job_id)
     return show_job(job_id)
+
+
+@api.operation("POST", "/jobs/{id}/send")
+def send_message(job_id: UUID, body: schemas.MessageRequest) -> schemas.SentMessage:
+    """Send a message to a job."""
+    delivery = current_backend().send_message(job_id, body.name, body.value, current_user())
+    if delivery.refusal:
+        raise Conflict(f"Nothing was sent: {delivery.refusal}.")
+    return schemas.SentMessage(job_id=delivery.job_id)
 
 
 def _apply_to_many(

@@ -16,12 +16,12 @@ from flask import current_app
 from sqlalchemy import Connection, Engine
 from sqlalchemy.exc import DataError, SQLAlchemyError
 
-from sqlalchemy_brooq.admin import backlog, bulk, durations, jobs, limits, schedules, stats, workflows
+from sqlalchemy_brooq.admin import backlog, bulk, durations, jobs, limits, messages, schedules, stats, workflows
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.details import JobDetails, get_details
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView, QueryTimeout
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
-from sqlalchemy_brooq.admin.topics import TopicStatus, topic_status
+from sqlalchemy_brooq.admin.topics import ReadyKeys, TopicStatus, count_ready_keys, topic_status
 from sqlalchemy_brooq.db.connecting import limit_connect
 from sqlalchemy_brooq.db.errors import format_error, server_message
 from sqlalchemy_brooq.db.sockets import SocketHandle
@@ -31,6 +31,7 @@ from sqlalchemy_brooq.db.transactions import short_transaction
 from sqlalchemy_brooq.errors import JobNotFound
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.models.overrides import describe_limits, split_override
+from sqlalchemy_brooq.models.validation import validate_name
 from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, Enqueued, JobState
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
@@ -108,7 +109,7 @@ class Backend:
         if is_large:
             counts = self._cached(max_age.hour, stats.overview_counts, topics, last_day=False)
             with suppress(QueryTimeout):
-                day = self.get_throughput(*DAY_BUCKETS)
+                day = self.get_throughput(*DAY_BUCKETS), self._find_dead()
         if day is None:
             counts = self._cached(max_age.day, stats.overview_counts, topics)
         overview = partial(self._query, stats.topic_overview, topics, counts, day)
@@ -125,6 +126,10 @@ class Backend:
     def get_topic_status(self, topic: str) -> TopicStatus:
         """Return the limits of a topic, and the reasons why its jobs are waiting."""
         return self._query(topic_status, topic, self._redactor)
+
+    def get_ready_keys(self, topic: str) -> ReadyKeys:
+        """Return the concurrency keys of a topic that have the most ready jobs (cached)."""
+        return self._cached(self.get_max_age().hour, count_ready_keys, topic, self._redactor)
 
     def get_durations(self, period: timedelta, buckets: int, topic: str) -> durations.Durations:
         """Return the percentiles of a topic's run time and waiting time (cached)."""
@@ -213,11 +218,11 @@ class Backend:
         """Count the ``on_failure`` jobs that canceling these jobs would enqueue."""
         return self._query(jobs.count_hooks, ids)
 
-    def has_failed_steps(self, selection: _Selection) -> bool:
-        """Return whether one of the selected jobs is dead or canceled, has a failed step, and has no replay."""
+    def get_replay_choices(self, selection: _Selection) -> jobs.ReplayChoices:
+        """Return the ways in which the selected jobs can be replayed."""
         if isinstance(selection, JobQuery):
-            selection = self._search(jobs.find_ids, selection, limit=MAX_BULK_JOBS)
-        return self._query(jobs.has_failed_steps, selection)
+            return self._search(jobs.find_replay_choices, selection, limit=MAX_BULK_JOBS)
+        return self._query(jobs.find_replay_choices, selection, limit=MAX_BULK_JOBS)
 
     def apply(
         self,
@@ -281,6 +286,11 @@ class Backend:
             raise JobNotFound(job_id)
         return changes
 
+    def send_message(self, job_id: UUID, name: str, value: Any, user: str) -> messages.Delivery:
+        """Send a message to a job, or raise `JobNotFound` or `InvalidJob`. The audit log does not get the value."""
+        subject = f"{job_id} message={validate_name(name, 'message')}"
+        return self._change("sent", subject, user, messages.send_message, job_id, name, value, self._timeout)
+
     def set_paused(self, topic: str, user: str, *, paused: bool, attribution: Attribution = ANONYMOUS) -> bool:
         """Pause or resume a topic, and return whether that changed anything."""
         event = "paused" if paused else "resumed"
@@ -334,7 +344,7 @@ class Backend:
         return self._cache.get((function, *args, *kwargs.items()), ttl, compute)
 
     def _change(self, event: str, subject: str, user: str, action: Callable[..., _T], *args: object) -> _T:
-        """Call *action*, which changes a topic or schedule, and record it in the audit log.
+        """Call *action*, which changes one topic, schedule or job, and record it in the audit log.
 
         The result of *action* is returned. It must be false if nothing was changed.
         """
@@ -396,6 +406,8 @@ class Backend:
         """Prevent users from guessing a masked value by searching for it, or for an object that contains it."""
         if query.key is not None and any(self._redactor.covers([name]) for name in ("idempotency_key", "unique_key")):
             raise InvalidQuery("key: Masked fields cannot be searched")
+        if query.concurrency_key is not None and self._redactor.covers(["concurrency_key"]):
+            raise InvalidQuery("concurrency_key: Masked fields cannot be searched")
         if query.error is not None and self._redactor.covers(["last_error"]):
             raise InvalidQuery("error: Masked fields cannot be searched")
         if query.error_group is not None and self._redactor.covers(["last_error"]):

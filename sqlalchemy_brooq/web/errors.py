@@ -13,7 +13,7 @@ from werkzeug.exceptions import BadHost, HTTPException
 from sqlalchemy_brooq.admin.bulk import Action
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, QueryTimeout
 from sqlalchemy_brooq.admin.schedules import ScheduleNotFoundError
-from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound
+from sqlalchemy_brooq.errors import BrooqError, InvalidJob, JobNotFound, PayloadError
 from sqlalchemy_brooq.telemetry.logs import redact_tracebacks
 from sqlalchemy_brooq.web.schemas import Changes, Problem
 
@@ -38,6 +38,7 @@ class TooManyJobsError(BrooqError):
 _STATUS_CODES: Final[dict[type[Exception], HTTPStatus]] = {
     InvalidQuery: HTTPStatus.UNPROCESSABLE_ENTITY,
     InvalidJob: HTTPStatus.UNPROCESSABLE_ENTITY,
+    PayloadError: HTTPStatus.UNPROCESSABLE_ENTITY,
     JobNotFound: HTTPStatus.NOT_FOUND,
     ScheduleNotFoundError: HTTPStatus.NOT_FOUND,
     TooManyJobsError: HTTPStatus.CONFLICT,

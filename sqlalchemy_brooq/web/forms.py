@@ -46,6 +46,8 @@ class SearchForm(BaseModel):
     topic: str = ""
     waiting: str = ""
     key: str = ""
+    concurrency_key: str = ""
+    hide_replayed: str = ""
     error: str = ""
     error_type: str = ""
     error_group: str = ""
@@ -64,6 +66,7 @@ class SearchForm(BaseModel):
     def parse(cls, fields: MultiDict[str, str]) -> Self:
         """Read a submitted form, ignoring blank fields."""
         data: dict[str, object] = {name: value.strip() for name, value in fields.items() if value.strip()}
+        data["concurrency_key"] = fields.get("concurrency_key", "")  # links pass the exact key, with any spaces
         for name in ("state", "id"):
             data[name] = list(dict.fromkeys(filter(None, fields.getlist(name))))
         if not data.keys() & {"within", "since", "until"}:
@@ -104,6 +107,7 @@ class SearchForm(BaseModel):
             ("error",): ("Error contains", self.error),
             ("error_type",): ("Exception type", self.error_type),
             ("key",): ("Key", self.key),
+            ("concurrency_key",): ("Concurrency key", self.concurrency_key),
             ("path", "value"): ("Payload", self.path and f"{self.path} = {self.value}"),
             ("within",): (clock, period),
             ("since",): (f"{clock} from", self.since.replace("T", " ")),
@@ -153,6 +157,8 @@ class SearchForm(BaseModel):
             "state": self.states,
             "waiting": self.waiting,
             "key": self.key,
+            "concurrency_key": self.concurrency_key,
+            "hide_replayed": self.hide_replayed,
             "error": self.error,
             "error_type": self.error_type,
             "error_group": self.error_group,

@@ -16,11 +16,12 @@ from sqlalchemy_brooq.admin.details import Reason
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, JobView
 from sqlalchemy_brooq.admin.limits import TopicLimits
 from sqlalchemy_brooq.admin.stats import FailureGroup, LeaseHolder, LiveWorker, TopicOverview
-from sqlalchemy_brooq.admin.topics import TopicHolds
+from sqlalchemy_brooq.admin.topics import ReadyKeys, TopicHolds
 from sqlalchemy_brooq.config.fields import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Order, Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH
+from sqlalchemy_brooq.models.validation import MAX_NAME_LENGTH
 from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
@@ -144,6 +145,7 @@ class _JobFilter(RequestModel):
         None, description="Only jobs that are ready, scheduled, blocked or wait for a message."
     )
     key: _Name | None = Field(None, description="Only jobs that hold this idempotency or unique key.")
+    concurrency_key: _Name | None = Field(None, description="Only jobs with this concurrency key.")
     error_type: _Name | None = Field(None, description="Only jobs whose last error has this exception type.")
     error: _Name | None = Field(None, description="Only jobs whose last error contains this text. Case matters.")
     error_group: _Name | None = Field(None, description="Only jobs of this group from the list of failures.")
@@ -163,6 +165,7 @@ class _JobFilter(RequestModel):
             states=frozenset(map(JobState, self.states)),
             waiting=self.waiting,
             key=self.key,
+            concurrency_key=self.concurrency_key,
             error_type=self.error_type,
             error=self.error,
             error_group=self.error_group,
@@ -183,6 +186,7 @@ class JobSearch(_FinishedJobFilter):
     states: list[JobState] = Field([], alias="state", description="Only jobs in one of these states.")
     q: _Name | None = Field(None, description="Only jobs with this ID, short ID, key, payload value or error text.")
     any_time: bool = Field(default=False, description="Search finished jobs of any age, not only of the last day.")
+    hide_replayed: bool = Field(default=False, description="Leave out the jobs that have been replayed.")
     order: Order = Field("newest", description="Which jobs come first.")
     include: list[Literal["key", "error", "payload", "result"]] = Field([], description="Additional fields to return.")
     limit: int = Field(50, ge=1, le=500, description="The page size.")
@@ -190,7 +194,7 @@ class JobSearch(_FinishedJobFilter):
 
     def to_query(self) -> JobQuery:
         """Return the query, or raise `InvalidQuery`."""
-        return replace(super().to_query(), search=self.q, any_time=self.any_time)
+        return replace(super().to_query(), search=self.q, any_time=self.any_time, hide_replayed=self.hide_replayed)
 
 
 class CancelFilter(_JobFilter):
@@ -297,6 +301,15 @@ class RetryRequest(BulkRequest):
     filter: RetryFilter | None = None
 
 
+class MessageRequest(BaseModel):
+    """A message for a job."""
+
+    model_config = ConfigDict(extra="forbid")  # not a RequestModel, because the value may be null
+
+    name: str = Field(max_length=MAX_NAME_LENGTH, pattern=r"^[^\x00]+$", description="The name that the job waits for.")
+    value: Any = Field(None, description="Any JSON value.")
+
+
 class ThroughputParams(RequestModel):
     """The range and resolution of a throughput query."""
 
@@ -369,6 +382,7 @@ class TopicDetails(BaseModel):
     counts: TopicOverview
     limits: TopicLimits
     holds: TopicHolds | None
+    ready_keys: ReadyKeys | None = Field(description="Null if counting them timed out.")
     reasons: list[Reason] = Field(description="Everything that holds its jobs back now.")
 
 
@@ -416,6 +430,12 @@ class JobList(BaseModel):
     jobs: list[JobView]
     next: str | None = Field(description="The cursor of the next page.")
     ended_since: str | None = Field(description="How far back finished jobs were searched.")
+
+
+class SentMessage(BaseModel):
+    """The result of sending a message."""
+
+    job_id: UUID = Field(description="The job that got the message: the latest copy, if the job was replayed.")
 
 
 class ScheduleChange(BaseModel):

@@ -61,6 +61,8 @@ def iter_events(job: JobView, max_attempts: int | None = None) -> Iterator[Event
         title = "Scheduled" if job.claimed_at is None else "Continues"
         if job.state is JobState.FAILED:
             title = "Next attempt"
+        elif job.requeues:
+            title = "Ready again"
         yield Event(title, job.available_at, f"in {format_duration(job.available_at - job.as_of)}", is_upcoming=True)
     elif job.state in TERMINAL:
         yield Event(job.state.capitalize(), job.updated_at, _describe_runtime(job), icon=job.state)

@@ -20,7 +20,7 @@ SERIOUS_FAILURE_SHARE: Final = 0.1
 
 Failures are the failed jobs and the last hour's dead jobs without a replay. The rest are the last hour's done jobs.
 """
-_URGENCY: Final = ("no worker", "paused", "held", "late", "failing")
+_URGENCY: Final = ("crash loop", "no worker", "paused", "held", "late", "failing")
 _COUNT_FILTERS: Final[dict[str, dict[str, Any]]] = {
     "ready": {"waiting": "ready"},
     "scheduled": {"state": "pending", "waiting": "scheduled"},
@@ -29,9 +29,9 @@ _COUNT_FILTERS: Final[dict[str, dict[str, Any]]] = {
     "processing": {"state": "processing"},
     "failed": {"state": "failed"},
     "done_hour": {"state": "done", "clock": "ended", "within": "1h"},
-    "dead_hour": {"state": "dead", "clock": "ended", "within": "1h"},
+    "dead_hour": {"state": "dead", "hide_replayed": 1, "clock": "ended", "within": "1h"},
     "done_day": {"state": "done", "clock": "ended", "within": "1d"},
-    "dead_day": {"state": "dead", "clock": "ended", "within": "1d"},
+    "dead_day": {"state": "dead", "hide_replayed": 1, "clock": "ended", "within": "1d"},
 }
 """The search that lists the jobs behind each count of a `TopicRow`."""
 _SORTED_COLUMNS: Final = frozenset({"topic", "latency", "failure_rate", *_COUNT_FILTERS})
@@ -46,7 +46,10 @@ class Trouble(NamedTuple):
 
 
 class TopicRow:
-    """The values that the dashboard shows for a topic. A count is ``None`` if it is unknown."""
+    """The values that the dashboard shows for a topic. A count is ``None`` if it is unknown.
+
+    The counts of dead jobs leave out those that have been replayed.
+    """
 
     def __init__(self, counts: TopicOverview) -> None:
         hour, day = counts.last_hour or {}, counts.last_day or {}
@@ -62,16 +65,21 @@ class TopicRow:
         self.scheduled = counts.scheduled and counts.scheduled - (counts.failed_scheduled or 0)
         self.blocked = counts.blocked
         self.failed = counts.failed
-        self.done_hour, self.dead_hour = hour.get("done"), hour.get("dead")
-        self.done_day, self.dead_day = day.get("done"), day.get("dead")
+        self.done_hour, self.done_day = hour.get("done"), day.get("done")
+        self.replayed_hour = counts.replayed_last_hour or 0
+        self.dead_hour = _count_open(hour.get("dead"), self.replayed_hour)
+        self.dead_day = _count_open(day.get("dead"), max(counts.replayed_last_day or 0, self.replayed_hour))
+        self.crashing_job_id = counts.crashing_job_id
         self.is_day_estimated = counts.is_last_day_estimated
         self.failure_rate = counts.failure_share_last_hour
-        self.unreplayed = max((self.dead_hour or 0) - (counts.replayed_last_hour or 0), 0)
+        self.failures = (self.dead_hour or 0) + (self.failed or 0)
         self.is_late = not self.is_stopped and (self.latency or 0) >= LATE_SECONDS
         self.troubles = self._find_troubles(counts)
 
     def _find_troubles(self, counts: TopicOverview) -> list[Trouble]:
         troubles = []
+        if counts.crashing_job_id:
+            troubles.append(Trouble("crash loop", "danger"))
         if counts.unserved:
             troubles.append(Trouble("no worker", "danger"))
         if counts.paused:
@@ -82,13 +90,13 @@ class TopicRow:
             troubles.append(Trouble("held", "warning", pluralize(counts.held_keys, "key")))
         if self.is_late and not counts.unserved:
             troubles.append(Trouble("late", "warning", f"ready for {format_duration(self.latency)}"))
-        failures = {"dead": self.unreplayed, "failed": self.failed}
+        failures = {"dead": self.dead_hour, "failed": self.failed}
         if detail := ", ".join(f"{count:,} {state}" for state, count in failures.items() if count):
             troubles.append(Trouble("failing", "danger" if self._is_failing_badly() else "warning", detail))
         return troubles
 
     def _is_failing_badly(self) -> bool:
-        failures = self.unreplayed + (self.failed or 0)
+        failures = self.failures
         return failures >= SERIOUS_FAILURES and failures / (failures + (self.done_hour or 0)) >= SERIOUS_FAILURE_SHARE
 
 
@@ -131,12 +139,16 @@ def counted_jobs_url(count: str, topic: str | None) -> str:
     return url_for("views.jobs", topic=topic, **_COUNT_FILTERS[count])
 
 
+def _count_open(dead: int | None, replayed: int) -> int | None:
+    return None if dead is None else max(dead - replayed, 0)
+
+
 def _urgency(row: TopicRow) -> tuple[int, int, int]:
     """Sort by the level of the trouble, then by the number of jobs that it affects, and then by its kind."""
     if not row.troubles:
         return 2, 0, 0
     is_in_danger = any(trouble.level == "danger" for trouble in row.troubles)
-    affected_jobs = (row.failed or 0) + row.unreplayed
+    affected_jobs = row.failures
     if row.unserved or row.is_stopped or row.is_late:
         affected_jobs += row.ready or 0
     return 0 if is_in_danger else 1, -affected_jobs, _URGENCY.index(row.troubles[0].label)

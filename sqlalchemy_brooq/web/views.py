@@ -23,7 +23,9 @@ from sqlalchemy import QueuePool
 from sqlalchemy_brooq import __version__
 from sqlalchemy_brooq.admin import backlog, stats
 from sqlalchemy_brooq.admin.details import JobDetails
-from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, JobQuery, MatchCounts, QueryTimeout
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, JobQuery, MatchCounts, QueryTimeout, ReplayChoices
+from sqlalchemy_brooq.admin.messages import parse_value
+from sqlalchemy_brooq.admin.redact import HIDDEN
 from sqlalchemy_brooq.admin.topics import TopicStatus
 from sqlalchemy_brooq.admin.workflows import Workflow
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
@@ -35,7 +37,7 @@ from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, UNSUCCESSFUL, J
 from sqlalchemy_brooq.web import charts, formatting, graph, steps, timeline
 from sqlalchemy_brooq.web.auth import current_attribution, current_auth, current_user, require_write
 from sqlalchemy_brooq.web.backend import DAY_BUCKETS, MAX_BULK_JOBS, current_backend
-from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, TooManyJobsError, skip_reason
+from sqlalchemy_brooq.web.errors import SKIP_MESSAGES, DatabaseUnavailableError, TooManyJobsError, skip_reason
 from sqlalchemy_brooq.web.forms import WAITING_LABELS, BulkForm, LimitsForm, Pagination, SearchForm
 from sqlalchemy_brooq.web.schemas import ReplayJobRequest, ScheduleForm, ScheduleSearch, TopicParams, validate
 from sqlalchemy_brooq.web.topics import TopicOrder, TopicRow, counted_jobs_url
@@ -50,6 +52,7 @@ _MESSAGES: Final = SKIP_MESSAGES | {
     "finished": "The job had already finished.",
     "replayed": "Job replayed. This is the new job.",
     "already-replayed": "The job was already replayed. This is the existing replay.",
+    "sent": "Message sent.",
     "expedited": "The job was made ready. Pauses and limits still apply.",
 }
 _TOPIC_MESSAGES: Final = {
@@ -74,6 +77,8 @@ def _configure_templates(state: BlueprintSetupState) -> None:
     environment.trim_blocks = environment.lstrip_blocks = True
     environment.filters.update(formatting.FILTERS)
     environment.tests["timeout"] = lambda value: isinstance(value, QueryTimeout)
+    environment.tests["masked"] = lambda value: value == HIDDEN
+    environment.tests["valid_topic"] = _is_valid_topic
     environment.globals.update(
         BacklogChart=charts.BacklogChart,
         Chart=charts.Chart,
@@ -240,6 +245,25 @@ def replay(job_id: UUID) -> ResponseReturnValue:
     return _redirect_to_job(job_id, skip_reason("replay", changes))
 
 
+@views.post("/jobs/<uuid:job_id>/send")
+def send_message(job_id: UUID) -> ResponseReturnValue:
+    """Send a message to a job. If that fails, say why and show the form again."""
+    name, value = request.form.get("name", ""), request.form.get("value", "")
+
+    def show_again(error: object) -> str:
+        return render_template("job_send.html", job_id=job_id, name=name, value=value, error=str(error))
+
+    try:
+        delivery = current_backend().send_message(job_id, name, parse_value(value), current_user())
+    except (InvalidJob, InvalidQuery) as error:
+        return show_again(error), HTTPStatus.UNPROCESSABLE_ENTITY
+    except DatabaseUnavailableError as error:
+        return show_again(error), HTTPStatus.SERVICE_UNAVAILABLE
+    if delivery.refusal:
+        return show_again(delivery.refusal), HTTPStatus.CONFLICT
+    return _redirect_to_job(delivery.job_id, "sent")
+
+
 @views.get("/schedules")
 def schedules() -> str:
     """List the schedules."""
@@ -313,7 +337,7 @@ def _topic_context() -> dict[str, Any]:
         "topic": name,
         "row": _catch_timeout(lambda: TopicRow(backend.count_topic(name))),
         "status": _catch_timeout(backend.get_topic_status, name),
-        "is_valid_topic": _is_valid_topic(name),
+        "ready_keys": _catch_timeout(backend.get_ready_keys, name),
         **_backlog_context(lambda: [backend.count_topic(name)]),
     }
 
@@ -543,12 +567,14 @@ def _render_confirmation(form: BulkForm, error: str | None = None) -> str:
         hooks = _catch_timeout(current_backend().count_hooks, form.ids)
     page = _catch_timeout(current_backend().list_jobs, query, None, 1) if query and form.error_group else None
     context = {"query": query, "matches": matches, "hooks": hooks, "group_error": _sample_error(page)}
-    context["can_retry_steps"] = form.action == "replay" and _can_retry_steps(query or form.ids)
+    if form.action == "replay":
+        context["choices"] = _catch_timeout(current_backend().get_replay_choices, query or form.ids)
     return render_template("bulk_confirm.html", form=form, error=error, **context)
 
 
-def _can_retry_steps(selection: JobQuery | list[UUID]) -> bool:
-    return _catch_timeout(current_backend().has_failed_steps, selection) is True
+def _can_retry_steps(selection: list[UUID]) -> bool:
+    choices = _catch_timeout(current_backend().get_replay_choices, selection)
+    return isinstance(choices, ReplayChoices) and choices.can_retry_steps
 
 
 def _to_replay_mode(**flags: bool) -> ReplayMode:

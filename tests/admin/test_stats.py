@@ -12,7 +12,7 @@ from sqlalchemy_brooq.admin import stats
 from sqlalchemy_brooq.admin.jobs import QueryTimeout, fetch_rows
 from sqlalchemy_brooq.admin.stats import TopicStats
 from tests.support.commands import invoke, invoke_json
-from tests.support.operations import TIMEOUT
+from tests.support.operations import TIMEOUT, replay
 from tests.support.queues import transactions_on
 from tests.support.rows import insert_jobs
 
@@ -45,6 +45,9 @@ def test_stats_count_each_topic(engine: Engine) -> None:
 def test_timed_out_counts_are_estimated(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     insert_jobs(engine, "pending", count=3_000, payload="to_jsonb(repeat('x', 1500))")
     insert_jobs(engine, "dead")
+    insert_jobs(engine, "dead", topic="rare", updated_at="now() - interval '9 days'")
+    replay(engine, insert_jobs(engine, "dead"))
+    monkeypatch.setattr(stats, "DEAD_SAMPLE_SIZE", 2)
     insert_jobs(engine, "processing")
     monkeypatch.setattr(stats, "ESTIMATE_BYTES", 2**20)
 
@@ -55,7 +58,7 @@ def test_timed_out_counts_are_estimated(engine: Engine, monkeypatch: pytest.Monk
 
     monkeypatch.setattr(stats, "fetch_rows", fetch)
 
-    (counts,) = invoke_json(engine.url, "stats", "--timeout", "1ms")
+    rare, counts = invoke_json(engine.url, "stats", "--timeout", "1ms")
     table = invoke("stats", "--timeout", "1ms", url=engine.url).out
 
     assert counts["ready"] == pytest.approx(3_000, rel=0.5)
@@ -64,3 +67,6 @@ def test_timed_out_counts_are_estimated(engine: Engine, monkeypatch: pytest.Monk
     assert {"ready", "dead", "in_flight"}.intersection(counts["estimated"]) == {"ready", "dead"}
     assert "~" in table
     assert "?" not in table
+    assert (rare["topic"], rare["dead"]) == ("rare", 1)
+    monkeypatch.setattr(stats, "DEAD_SEARCH_TIMEOUT", timedelta(milliseconds=1))
+    assert invoke_json(engine.url, "stats", "--timeout", "1ms")[-1]["dead_at_least"] == 1

@@ -45,6 +45,8 @@ QUERIES: Final = {
     "key by topic": JobQuery(key="key-999983", topics=("history-3",)),
     "search": JobQuery(search="4711"),
     "search by ID": JobQuery(search="0197a5a0-0000-7000-8000-00000000fa11"),
+    "open": JobQuery(states=DEAD, hide_replayed=True),
+    "concurrency key": JobQuery(topics=("history-3",), waiting="ready", concurrency_key="acme"),
     "blocked": JobQuery(waiting="blocked"),
     "new": JobQuery(created_since=HOUR),
     "one-hour range": JobQuery(created_since=HOUR * 20, created_until=HOUR * 19),
@@ -102,6 +104,7 @@ def backend_queries(backend: Backend) -> Iterator[Callable[[], Any]]:
     yield backend.list_workers
     yield backend.list_failures
     yield backend.get_retention
+    yield partial(backend.get_ready_keys, "history-3")
     yield partial(backend.list_running, 20)
     yield partial(backend.list_dead, 20)
     for name, query in QUERIES.items():

@@ -14,7 +14,7 @@ from werkzeug.test import TestResponse
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import stats
 from tests.support.catalogs import run_sql
-from tests.support.commands import invoke_json
+from tests.support.commands import invoke, invoke_json
 from tests.support.dashboard import plain_text, topic_headings, topic_reasons
 from tests.support.incident import insert_worker
 from tests.support.rows import hold_keys, insert_jobs
@@ -57,20 +57,91 @@ def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
 
 
 def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
-    recent = {"created_at": "now() - interval '5 min'", "updated_at": "now() - interval '5 min'"}
     insert_worker(engine, topics=["t", "u"])
-    insert_jobs(engine, "done", count=55, **recent)
-    insert_jobs(engine, "pending", count=200, **recent)
-    insert_jobs(engine, "done", topic="u", count=10, updated_at="now() - interval '5 min'")
+    run_sql(
+        engine,
+        "INSERT INTO job (topic, state, created_at, updated_at) SELECT 't', state, at, at"
+        " FROM generate_series(now() - interval '299 s', now(), '1 s') at, unnest('{done,pending}'::text[]) state",
+        "INSERT INTO job (topic, state, created_at, updated_at)"
+        " SELECT 'u', 'done', now() - interval '6 min', updated_at FROM job WHERE state = 'done'",
+    )
     insert_jobs(engine, "pending", topic="u")
     insert_jobs(engine, "pending", topic="unserved", count=3)
 
     overview = plain_text(api.get_page("/"))
 
-    assert re.search(r"Growing by \S+ per minute 201 ready jobs will be done in about (18|19|2[0-2])m", overview)
+    assert re.search("301 ready jobs will be done in about [56]m", overview)
     assert "3 ready jobs are not moving, in unserved" in overview
-    assert "Last hour: 255 enqueued, 55 finished" in api.get_page(PAGE)
+    assert "Last hour: 600 enqueued, 300 finished" in api.get_page(PAGE)
+    assert re.search(r"Growing by \d\d per minute", plain_text(api.get_page(PAGE)))
     assert "Shrinking" in api.get_page("/topic?name=u")
+
+
+@pytest.mark.parametrize("state", ["pending", pytest.param("processing", marks=pytest.mark.extended)])
+def test_crash_loop_is_trouble(engine: Engine, api: ApiClient, state: str) -> None:
+    insert_jobs(engine, state, topic="a", requeues="2", available_at=LATER)
+    insert_jobs(engine, "done", topic="a", requeues="7")
+    (job_id,) = insert_jobs(engine, state, requeues="10", available_at=LATER)
+    insert_jobs(engine, state, requeues="3", available_at=LATER)
+
+    overview, page = api.get_page("/"), api.get_page(f"/jobs/{job_id}")
+
+    assert topic_headings(overview) == ["t crash loop", "a"]
+    assert link(overview, "crashing-job-1") == link(api.get_page(PAGE), "crashing-job") == f"/jobs/{job_id}"
+    assert "keeps killing its worker" in page
+    assert not re.search("[Cc]ontinue|Run now", page)
+    assert f"{job_id} keeps killing its worker" in invoke("stats", url=engine.url).out
+
+
+@pytest.mark.parametrize("max_exact", [100, pytest.param(1, marks=pytest.mark.extended)])
+def test_replayed_jobs_are_not_open(
+    engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch, max_exact: int
+) -> None:
+    monkeypatch.setattr(stats, "MAX_EXACT_JOBS", max_exact)
+    still_open, *replayed = insert_jobs(engine, "dead", count=3, last_error="'E: x'")
+    replayed += insert_jobs(engine, "dead", updated_at="now() - interval '2 h'")
+    api.post("jobs/replay", {"ids": replayed})
+
+    page = api.get_page("/")
+
+    for element in ("tile-dead", "tile-dead-day", "dead_hour-1", "dead_day-1", "failure-1-dead"):
+        assert re.findall(rf'id="{element}".*?>(\d+)', page) == ["1"], element
+        assert listed_jobs(api, page, element) == {str(still_open)}
+    assert listed_jobs(api, api.get_page("/jobs?state=dead"), "hide-replayed") == {str(still_open)}
+    assert invoke_json(engine.url, "stats")[0]["dead"] == 1
+
+
+def test_keys_with_the_most_ready_jobs(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine)
+    ready = insert_jobs(engine, "pending", count=12, concurrency_key=f"' acme&{MARKUP}'")
+    insert_jobs(engine, "pending", concurrency_key="'small'")
+    insert_jobs(engine, "pending", count=20, concurrency_key="'small'", available_at=LATER)
+    insert_jobs(engine, "pending", count=3)
+    masked = ApiClient(engine, masks=["concurrency_key"])
+
+    page = api.get_page(PAGE)
+
+    assert [key["ready"] for key in api.get("topic?name=t")["ready_keys"]["largest"]] == [12, 1]
+    assert listed_jobs(api, page, "key-1") == set(map(str, ready))
+    assert re.search("has 75.0% of the ready jobs.*key_concurrency", page)
+    assert MARKUP not in page
+    assert "acme" not in masked.get_page(PAGE) + masked.get_page("/api/topic?name=t")
+    assert "cannot be searched" in masked.get_error("jobs?concurrency_key=small")
+    insert_worker(engine, "newer", limits={"t": {"key_concurrency": 1}})
+    assert 'id="dominant"' not in api.get_page(PAGE)
+
+
+@pytest.mark.extended
+def test_keys_of_a_large_backlog_are_sampled(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stats, "MAX_EXACT_JOBS", 100)
+    monkeypatch.setattr(stats, "ESTIMATE_BYTES", 2**20)
+    insert_jobs(engine, "pending", count=200, concurrency_key="'early'")
+    insert_jobs(engine, "pending", count=3_000, concurrency_key="'acme'", payload="to_jsonb(repeat('x', 1500))")
+
+    keys = api.get("topic?name=t")["ready_keys"]
+
+    assert (keys["is_estimated"], keys["largest"][0]["key"]) == (True, "acme")
+    assert keys["largest"][0]["ready"] == pytest.approx(3_000, rel=0.5)
 
 
 def test_large_day_is_estimated_except_for_dead_jobs(

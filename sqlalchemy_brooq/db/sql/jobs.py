@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import and_, any_, bindparam, case, cast, false, func, literal_column, or_, select, true, tuple_
+from sqlalchemy import and_, bindparam, case, cast, false, func, literal_column, or_, select, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Double, Text
 
@@ -42,7 +42,7 @@ from sqlalchemy_brooq.db.sql.messages import messages_and_waits
 from sqlalchemy_brooq.db.sql.replays import IS_CLEARED, IS_REPLAY, REPLAY, has_replay, predecessors
 from sqlalchemy_brooq.db.sql.steps import kind_literal, of_kind
 from sqlalchemy_brooq.db.sql.workers import worker_gone
-from sqlalchemy_brooq.models import DEPENDENCY, JOB, OPTION_COLUMNS, STEP, StepKind
+from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, OPTION_COLUMNS, STEP, StepKind
 from sqlalchemy_brooq.states import (
     CANCEL_ATTRIBUTION,
     CANCELABLE,
@@ -150,6 +150,11 @@ def match_range(name: str, since: TimeBound | None, until: TimeBound | None, now
 def match_payload(path: Sequence[str], value: str) -> ColumnElement[bool]:
     """Match jobs whose payload has *value*, compared as text, at *path*."""
     return func.jsonb_extract_path_text(JOB.c.payload, *path) == value
+
+
+def match_concurrency_key(key: str) -> ColumnElement[bool]:
+    """Match jobs with the concurrency key *key*."""
+    return JOB.c.concurrency_key == key
 
 
 def match_error(text: str) -> ColumnElement[bool]:
@@ -309,6 +314,17 @@ def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySel
     return select(jobs.c.state, func.count().label("jobs"), replayed, hooks).group_by(jobs.c.state)
 
 
+def replay_choices(where: Conditions, limit: int) -> AnySelect:
+    """Select whether any of *limit* matching jobs can be replayed, would continue earlier work, and has a failed step."""
+    job = _statuses().where(*where).limit(limit).subquery().c
+    has_no_obstacle = job.replay_id.is_(None), ~job.is_cleared, job.failure.is_(None), job.holder_id.is_(None)
+    has_progress = or_(*(exists().where(table.c.job_id == job.id) for table in (STEP, MESSAGE)))
+    has_failure = exists().where(STEP.c.job_id == job.id, of_kind(StepKind.FAILURE))
+    continuing = (func.count().filter(job.state.in_(sorted(UNSUCCESSFUL)), has) for has in (has_progress, has_failure))
+    choices = select(*(count > 0 for count in (func.count(), *continuing)))
+    return choices.where(job.state.in_(sorted(TERMINAL)), *has_no_obstacle)
+
+
 def count_states(where: Conditions) -> AnySelect:
     """Count all matching jobs: (state, jobs)."""
     return select(JOB.c.state, func.count().label("jobs")).where(*where).group_by(JOB.c.state)
@@ -317,14 +333,6 @@ def count_states(where: Conditions) -> AnySelect:
 def count_hooks(ids: Collection[UUID]) -> AnySelect:
     """Count the hooks that canceling the jobs *ids* would start."""
     return select(func.count().filter(_STARTS_HOOK)).where(JOB.c.id.in_(ids))
-
-
-def first_with_failed_step(ids: Collection[UUID]) -> AnySelect:
-    """Select one of the jobs *ids* that is dead or canceled, has a failed step, and has no replay."""
-    is_given = STEP.c.job_id == any_(bindparam("job_id", list(ids), type_=UUID_ARRAY))
-    failed = select(STEP.c.job_id).where(is_given, of_kind(StepKind.FAILURE))
-    is_open = in_states(UNSUCCESSFUL).is_(true()), ~has_replay()  # IS TRUE: by ID, not via a partial index
-    return select(JOB.c.id).where(in_array(JOB.c.id, failed), *is_open).limit(1)
 
 
 def is_sleeping() -> ColumnElement[bool]:
@@ -376,11 +384,20 @@ def job_statuses() -> AnySelect:
     These tell why a job was not canceled or replayed. ``is_cleared`` means that its payload was removed, ``failure``
     describes a failed parent, and ``holder_id`` is the unfinished job that has the same unique key.
     """
+    return _statuses().where(IN_CHUNK)
+
+
+def job_status(job_id: UUID) -> AnySelect:
+    """Select the row of `job_statuses` for one job."""
+    return _statuses().where(JOB.c.id == job_id)
+
+
+def _statuses() -> AnySelect:
     holder = JOB.alias("holder")
     has_key = holder.c.topic == JOB.c.topic, holder.c.unique_key == JOB.c.unique_key, holds_unique_key(holder)
     holder_id = select(holder.c.id).where(*has_key).limit(literal_column("1")).scalar_subquery().label("holder_id")
     obstacles = REPLAY.c.id.label("replay_id"), IS_CLEARED.label("is_cleared"), failure().label("failure"), holder_id
-    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, REPLAY, IS_REPLAY).where(IN_CHUNK)
+    return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, REPLAY, IS_REPLAY)
 
 
 def is_worker_gone(job_id: UUID) -> AnySelect:

@@ -78,7 +78,7 @@ _COPIED_META: Final = (*INHERITED_META, HOOK_FOR)
 
 def has_replay() -> ColumnElement[bool]:
     """Match jobs that have been replayed."""
-    return exists().where(IS_REPLAY).correlate(JOB)
+    return exists().where(IS_REPLAY).correlate_except(REPLAY)
 
 
 @cache

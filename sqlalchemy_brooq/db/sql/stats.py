@@ -25,6 +25,7 @@ from sqlalchemy_brooq.db.sql.common import (
     clamp_timestamp,
     distinct_topics,
     exact_interval,
+    in_array,
     in_states,
     leased,
     not_paused_or_held,
@@ -36,7 +37,7 @@ from sqlalchemy_brooq.db.sql.jobs import error_group, error_type, match_ids, mat
 from sqlalchemy_brooq.db.sql.replays import has_replay
 from sqlalchemy_brooq.db.sql.workers import served_topics, worker_gone
 from sqlalchemy_brooq.models import JOB, PAUSE
-from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, PRIORITIES, TERMINAL, JobState
+from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, PRIORITIES, SUSPICIOUS_REQUEUES, TERMINAL, JobState
 
 FINISHED_STATES: Final = tuple(state for state in JobState if state in TERMINAL)
 """The terminal states in display order."""
@@ -46,14 +47,18 @@ _SLICES_PER_BUCKET: Final = 7
 _ID_MARGIN: Final = timedelta(minutes=1)
 """How much earlier than ``created_at`` the timestamp in a job's ID may be. IDs come from the application's clock."""
 _FAILURE_STATES: Final = (JobState.FAILED, JobState.DEAD)
+_IS_CRASHING: Final = JOB.c.requeues >= SUSPICIOUS_REQUEUES
 
 
 def waiting(topics: Collection[str] = ()) -> AnySelect:
-    """Count waiting jobs: (topic, ready, scheduled, blocked, failed). Failed jobs also count as ready or scheduled."""
+    """Count waiting jobs: (topic, ready, scheduled, blocked, failed, crashing_job_id).
+
+    Failed jobs also count as ready or scheduled.
+    """
     is_ready = JOB.c.available_at <= func.now()
     groups = {"ready": is_ready, "scheduled": ~is_ready & ~blocked(), "blocked": blocked()}
     counts = (func.count().filter(condition).label(name) for name, condition in groups.items())
-    return _by_topic(topics, *counts, _count_state(JobState.FAILED)).where(in_states(CLAIMABLE))
+    return _by_topic(topics, *counts, _count_state(JobState.FAILED), _crashing_job_id()).where(in_states(CLAIMABLE))
 
 
 def count_scheduled_by_kind() -> tuple[ColumnElement[int], ColumnElement[int]]:
@@ -83,29 +88,49 @@ def in_flight(topics: Collection[str] = ()) -> AnySelect:
     return _by_topic(topics, func.count().label("in_flight")).where(leased())
 
 
+def crashing_in_flight(topics: Collection[str]) -> AnySelect:
+    """Select (topic, crashing_job_id) among the running jobs. `waiting` covers the other unfinished jobs."""
+    return _by_topic(topics, _crashing_job_id()).where(leased(), _IS_CRASHING)
+
+
+def ready_keys(topic: str, limit: int, *, max_jobs: int | None = None, fraction: float = 1) -> AnySelect:
+    """Select the *limit* concurrency keys of *topic* with the most ready jobs: (key, ready, total).
+
+    It counts up to *max_jobs* jobs in a random *fraction* of the table. ``total`` includes the jobs without a key,
+    whose row comes last.
+    """
+    ready = select(JOB.c.concurrency_key).where(JOB.c.topic == topic, in_states(CLAIMABLE), match_waiting("ready"))
+    if fraction < 1:
+        ready = sampled(ready, fraction)
+    key = ready.limit(max_jobs).subquery().c.concurrency_key
+    total = cast(func.sum(func.count()).over(), Integer).label("total")
+    counts = select(key.label("key"), func.count().label("ready"), total).group_by(key)
+    return counts.order_by(key.is_(None), func.count().desc(), key.collate("C")).limit(limit)
+
+
 def finished(topics: Collection[str], period: timedelta) -> AnySelect:
     """Count jobs that finished within the last *period*: (topic, done, dead, canceled)."""
     counts = _by_topic(topics, *map(_count_state, FINISHED_STATES))
     return counts.where(in_states(TERMINAL), JOB.c.updated_at > func.now() - exact_interval(period))
 
 
-def replayed_last_hour(topics: Collection[str]) -> AnySelect:
-    """Count the jobs that died within the last hour and have been replayed: (topic, replayed_last_hour)."""
-    died = in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - timedelta(hours=1)
-    return _by_topic(topics, func.count().filter(has_replay()).label("replayed_last_hour")).where(*died)
+def replayed(topics: Collection[str], period: timedelta, label: str) -> AnySelect:
+    """Count the jobs that died within the last *period* and have been replayed: (topic, *label*)."""
+    died = in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - exact_interval(period)
+    return _by_topic(topics, func.count().filter(has_replay()).label(label)).where(*died)
 
 
 def dead(topics: Collection[str] = ()) -> AnySelect:
-    """Count dead jobs: (topic, dead). Slow if there are many finished jobs."""
-    return _by_topic(topics, func.count().label("dead")).where(in_states({JobState.DEAD}))
+    """Count the dead jobs that have no replay: (topic, dead). Slow if there are many finished jobs."""
+    return _by_topic(topics, func.count().label("dead")).where(in_states({JobState.DEAD}), ~has_replay())
 
 
 def latest_dead(limit: int) -> AnySelect:
-    """Count dead jobs among the *limit* most recently finished: (topic, dead_at_least)."""
-    jobs = select(JOB.c.topic, JOB.c.state).where(in_states(TERMINAL))
+    """Like `dead`, among the *limit* most recently finished jobs."""
+    jobs = select(JOB.c.id, JOB.c.state).where(in_states(TERMINAL))
     latest = jobs.order_by(JOB.c.updated_at.desc()).limit(limit).subquery()
-    count = func.count().label("dead_at_least")
-    return select(latest.c.topic, count).where(latest.c.state == state_literal(JobState.DEAD)).group_by(latest.c.topic)
+    ids = select(latest.c.id).where(latest.c.state == state_literal(JobState.DEAD))
+    return _by_topic((), func.count().label("dead")).where(in_array(JOB.c.id, ids), ~has_replay())
 
 
 def active_counts() -> CompoundSelect[*tuple[Any, ...]]:
@@ -165,19 +190,19 @@ def running_by_worker(topic: str, key: str | None) -> AnySelect:
     return counts.where(leased()).group_by(JOB.c.locked_by)
 
 
-def often_requeued(times: int, limit: int) -> AnySelect:
-    """Select the unfinished jobs that were requeued most, and at least *times*: (id, topic, requeues, total)."""
+def often_requeued(limit: int) -> AnySelect:
+    """Select the unfinished jobs that keep killing their worker, the worst first: (id, topic, requeues, total)."""
     jobs = select(*JOB.c["id", "topic", "requeues"], func.count().over().label("total"))
-    jobs = jobs.where(*match_states(CLAIMABLE | LEASED, ()), JOB.c.requeues >= times)
+    jobs = jobs.where(*match_states(CLAIMABLE | LEASED, ()), _IS_CRASHING)
     return jobs.order_by(JOB.c.requeues.desc(), JOB.c.id).limit(limit)
 
 
 def recently_dead(topics: Collection[str], period: timedelta, limit: int) -> AnySelect:
-    """Select (id, topic, died_at) of up to *limit* jobs that died within *period*, latest first, in Unix time."""
+    """Select up to *limit* jobs that died within *period*, latest first: (id, topic, died_at, is_replayed)."""
     died = in_states({JobState.DEAD}), JOB.c.updated_at > func.now() - exact_interval(period)
     died_at = to_seconds(JOB.c.updated_at).label("died_at")
-    jobs = select(JOB.c.id, JOB.c.topic, died_at).where(*died, *match_topics(topics))
-    return jobs.order_by(JOB.c.updated_at.desc()).limit(limit)
+    jobs = select(JOB.c.id, JOB.c.topic, died_at, has_replay().label("is_replayed"))
+    return jobs.where(*died, *match_topics(topics)).order_by(JOB.c.updated_at.desc()).limit(limit)
 
 
 def failure_groups(
@@ -364,6 +389,13 @@ def _by_bucket(counts: AnySelect, timestamp: ColumnElement[datetime], width: tim
     seconds = cast(func.extract("epoch", rows.c.bucket), Float).label("bucket")
     keys = (column for column in rows.c if column.name not in ("bucket", "jobs"))
     return select(*keys, seconds, rows.c.jobs)
+
+
+def _crashing_job_id() -> ColumnElement[UUID]:
+    """Return an aggregate for the ID of the most often requeued job that keeps killing its worker, or NULL."""
+    # An aggregate with ORDER BY would make the server sort all waiting jobs.
+    ranked = func.concat(func.lpad(cast(JOB.c.requeues, Text), 10, "0"), " ", JOB.c.id)
+    return cast(func.split_part(func.max(ranked).filter(_IS_CRASHING), " ", 2), Uuid).label("crashing_job_id")
 
 
 def _count_state(state: JobState) -> ColumnElement[int]:

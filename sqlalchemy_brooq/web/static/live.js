@@ -153,12 +153,12 @@
   scrollToCurrent();
   if (!statusBar || !window.htmx || !window.Idiomorph) return;
 
-  /* Preserve expanded sections, checkboxes and typed reasons across refreshes. */
+  /* Preserve expanded sections, checkboxes and typed text across refreshes. */
   window.Idiomorph.defaults.callbacks.beforeAttributeUpdated = (name, element) =>
     !(
       (name === "open" && element.tagName === "DETAILS") ||
       (name === "checked" && element.tagName === "INPUT") ||
-      (name === "value" && element.classList.contains("reason")) ||
+      (name === "value" && element.classList.contains("keep-value")) ||
       (name === "hidden" && element.classList.contains("select-all"))
     );
 

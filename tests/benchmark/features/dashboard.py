@@ -21,26 +21,30 @@ from tests.benchmark.server import Database
 
 JOBS: Final = 1_000_000
 FAN_OUT: Final = 1_000
+KEYS: Final = 20_000
 WATCH_SECONDS: Final = 60
 """The longest time for which the dashboard caches a value, so that each one is computed again."""
 WATCHED_PAGES: Final = ("overview", "topic", "jobs", "jobs of a failure", "job in a workflow")
 
 # Nine in ten jobs have finished, all within the last day, which is what the pages read. One in a hundred is dead.
+# Half of the waiting jobs are in the topic "tenants", where one key has half of the jobs.
 _JOBS: Final = """
 INSERT INTO job (
     id, topic, payload, state, attempts, last_error, created_at, available_at, claimed_at, locked_by, locked_until,
-    updated_at
+    updated_at, concurrency_key
 )
 SELECT
     (lpad(to_hex((extract(epoch FROM at) * 1000)::bigint), 12, '0') || '7' || left(md5(n::text), 19))::uuid,
-    'topic-' || n % 30, jsonb_build_object('order', n, 'to', 'customer-' || n || '@post.example'), state,
+    CASE WHEN has_key THEN 'tenants' ELSE 'topic-' || n % 30 END,
+    jsonb_build_object('order', n, 'to', 'customer-' || n || '@post.example'), state,
     (state <> 'pending')::int,
     CASE WHEN state IN ('dead', 'failed') THEN
         'CardError: Request req_' || left(md5(n::text), 14) || ': '
         || (ARRAY['Your card was declined', 'Try again in 30 seconds'])[1 + n / 30 % 2]
     END,
     at, at, CASE WHEN state <> 'pending' THEN at + interval '1 s' END, 'worker-' || n % 8,
-    CASE WHEN state = 'processing' THEN now() + interval '1 day' ELSE at + interval '1 min' END, at + interval '2 s'
+    CASE WHEN state = 'processing' THEN now() + interval '1 day' ELSE at + interval '1 min' END, at + interval '2 s',
+    CASE WHEN has_key THEN 'tenant-' || CASE WHEN n % 4 = 0 THEN 0 ELSE (n / 120 * 15 + n % 60 / 4) % {keys} END END
 FROM
     generate_series(1, {jobs}) AS n,
     LATERAL (SELECT now() - interval '5 s' - interval '23 hours' * (1 - n::float / {jobs}) AS at) AS enqueued,
@@ -51,7 +55,8 @@ FROM
             WHEN n % 101 = 0 THEN 'dead'
             ELSE 'done'
         END AS state
-    ) AS kind
+    ) AS kind,
+    LATERAL (SELECT state IN ('pending', 'failed') AND n % 2 = 0 AS has_key) AS keyed
 """
 _WORKFLOW: Final = """
 WITH
@@ -68,7 +73,7 @@ _LIVE_SECTION: Final = re.compile(r'data-interval="([\d.]+)" hx-get="([^"]+)"')
 
 
 def fill(database: Database, jobs: int, fan_out: int) -> None:
-    database.execute(_JOBS.format(jobs=jobs))
+    database.execute(_JOBS.format(jobs=jobs, keys=KEYS))
     database.execute(_WORKFLOW.format(fan_out=fan_out))
     database.vacuum_and_checkpoint()
 
@@ -94,6 +99,9 @@ def _find_pages(client: FlaskClient) -> dict[str, str]:
     return {
         "overview": "/",
         "topic": "/topic?name=topic-7",
+        "topic with 20,000 keys": "/topic?name=tenants",
+        "jobs of a key": "/jobs?topic=tenants&waiting=ready&concurrency_key=tenant-0",
+        "dead jobs without a replay": "/jobs?state=dead&hide_replayed=1",
         "jobs": "/jobs",
         "jobs of a topic, oldest first": "/jobs?topic=topic-7&order=oldest",
         "jobs of a failure": html.unescape(failure),
