@@ -76,7 +76,7 @@ class Backlog:
         ready: The number of ready jobs, as far as it `is_known`.
         moving: The number of ready jobs in the topics that finish jobs at a known speed.
         time_left: How long the slowest of those topics needs for the jobs that are ready now.
-        stalled: The number of ready jobs in each topic that is paused, held or unserved, or is late and runs none.
+        stalled: The number of ready jobs in each topic whose jobs cannot start, or that is late and runs none.
         unestimated: The number of other ready jobs, which have no forecast, such as a backfill between two batches.
     """
 
@@ -100,7 +100,7 @@ class Backlog:
                 continue
             speed = _current_speed(traffic, topic)
             is_late = (topic.oldest_ready_seconds or 0) >= LATE_SECONDS
-            if speed and not topic.crashing_job_id:
+            if speed and not (topic.crashing_job_id or topic.hung):
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
                 self.has_held_keys |= bool(topic.held_keys)
@@ -151,7 +151,7 @@ def _add_up(counts: Mapping[str, Sequence[int]], topics: Sequence[TopicOverview]
 
 
 def _is_stopped(topic: TopicOverview) -> bool:
-    return bool(topic.paused or topic.held or topic.unserved)
+    return bool(topic.paused or topic.held or topic.unserved or topic.are_all_slots_hung)
 
 
 def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:

@@ -9,7 +9,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final, Literal, TypeAlias
@@ -44,6 +44,8 @@ MAX_COUNTED: Final = 10_000
 MIN_SPEED_INTERVAL: Final = timedelta(seconds=1)
 """How long a job must have run before its speed is shown. Workers write the progress only about once a second."""
 _ATTRIBUTIONS: Final = ("enqueued", "canceled", "replayed")
+_STOPPED_CODES: Final = ("expired", "paused", "topic_hold", "key_hold", "no_worker", "hung")
+"""The reasons for which a job's earlier speed says nothing about its time left."""
 _UNFINISHED: Final = ("failed", "processing", "pending")
 _LIST_ORDER: Final = ("dead", "canceled", *_UNFINISHED, "deleted", "done")
 
@@ -301,7 +303,11 @@ def get_details(
     )
     if details.state == JobState.PROCESSING:
         with suppress(QueryTimeout):  # a job is shown even if the list of workers is locked
-            details.is_worker_gone = any(is_gone for (is_gone,) in fetch(jobs_sql.is_worker_gone(job_id)))
+            for status in fetch(jobs_sql.worker_status(job_id)):
+                details.is_worker_gone, details.is_hung = status
+    is_held_up = details.reason is not None and details.reason.code in _STOPPED_CODES
+    if details.progress and (is_held_up or details.is_worker_gone or details.is_hung or details.is_crashing):
+        details.progress = replace(details.progress, seconds_left=None)
     details = redactor.redact_fields(details)
     if pretty:
         for name in JSON_FIELDS:
@@ -433,8 +439,19 @@ def _explain_ready(fetch: _Fetch, job: Any, redactor: Redactor) -> Reason:
     if limits[0] is not None and all(limits):
         return limits[0]
     if not free:
-        return Reason("busy", f"all slots are busy on the {pluralize(len(workers), 'worker')} for its topic")
-    return Reason("ready", "ready, and a worker has a free slot")
+        busy = f"all slots are busy on the {pluralize(len(workers), 'worker')} for its topic"
+        hung = explain_hung(workers)
+        return Reason("busy", busy) if hung is None else replace(hung, text=f"{busy}; {hung.text}")
+    return Reason("ready", "ready, and no pause, hold or limit applies")
+
+
+def explain_hung(workers: Sequence[Any]) -> Reason | None:
+    """Describe the hung handlers of *workers*, which are rows of `present`, and name one of their jobs."""
+    slots = [(topic, each["job_id"]) for worker in workers for topic in worker.hung for each in worker.hung[topic]]
+    if not slots:
+        return None
+    topics = ", ".join(sorted({topic for topic, _ in slots}))
+    return Reason("hung", f"hung handlers of {topics} occupy {pluralize(len(slots), 'slot')}", UUID(slots[0][1]))
 
 
 def _find_limit(

@@ -209,6 +209,8 @@ class JobView:
     is_ready: bool = False
     is_blocked: bool = False
     is_worker_gone: bool = False
+    is_hung: bool = field(default=False, metadata=NOT_IN_JSON)
+    """Whether its handler has ignored an interruption. In JSON, the list of workers says so."""
     is_between_batches: bool = False
     awaited_messages: list[str] = field(default_factory=list)
     created_at: datetime

@@ -51,7 +51,18 @@ MIN_ESTIMATE_TIMEOUT: Final = timedelta(seconds=2)
 DEAD_SEARCH_TIMEOUT: Final = timedelta(seconds=5)
 """How long an estimate searches the whole table for dead jobs, which a sample would miss."""
 _LOOKUPS: Final = frozenset(
-    {"crashing_job_id", "oldest_ready_seconds", "paused", "pause", "held", "held_keys", "override", "unserved"}
+    {
+        "hung",
+        "are_all_slots_hung",
+        "crashing_job_id",
+        "oldest_ready_seconds",
+        "paused",
+        "pause",
+        "held",
+        "held_keys",
+        "override",
+        "unserved",
+    }
 )
 """The fields of `TopicCounts` that are not job counts. They are cheap to look up, and are never estimated."""
 _WAITING: Final = ("ready", "scheduled", "blocked", "failed", "crashing_job_id")
@@ -100,6 +111,8 @@ class TopicCounts:
     """The limits that were set at run time."""
     unserved: bool | None = False
     """Whether the topic has ready jobs and no live worker, and is not paused."""
+    hung: int | None = 0
+    """How many slots are occupied by hung handlers of this topic."""
     crashing_job_id: UUID | None = None
     """An unfinished job that keeps killing its worker."""
 
@@ -125,6 +138,8 @@ class TopicOverview(TopicCounts):
     """How many of the scheduled jobs are failed, and wait for a retry."""
     awaiting_message: int | None = 0
     """How many of the scheduled jobs wait for a message."""
+    are_all_slots_hung: bool | None = False
+    """Whether jobs wait while hung handlers, of any topic, occupy all slots of the topic's workers."""
     is_last_day_estimated: bool = False
     """Whether `last_day` comes from a `Throughput` that is estimated."""
     replayed_last_hour: int | None = 0
@@ -208,6 +223,10 @@ class LiveWorker:
     """The names of those limits that come from an override instead of the code, by topic."""
     slots: int
     busy: int
+    hung: dict[str, list[UUID]]
+    """The jobs whose hung handlers occupy some of the busy slots, by topic."""
+    is_stopping: bool
+    """Whether it is shutting down or retiring. It then has neither topics nor slots."""
     started_at: datetime
     seen_at: datetime
     as_of: datetime
@@ -324,7 +343,9 @@ def topic_overview(
     Raises:
         QueryTimeout: Some queries timed out and the others found no topics.
     """
-    values, timed_out = _count_by_topic(transactions, _status_queries(topics), timeout)
+    queries = _status_queries(topics)
+    queries["are_all_slots_hung",] = stats_sql.all_slots_hung()
+    values, timed_out = _count_by_topic(transactions, queries, timeout)
     for topic, counted in counts.by_topic.items():
         values[topic] |= counted
     if day is not None:
@@ -412,9 +433,9 @@ def lease_holders(transactions: Transactions, *, timeout: timedelta) -> list[Lea
 
 
 def live_workers(transactions: Transactions, *, timeout: timedelta) -> list[LiveWorker]:
-    """Return the live workers, sorted by name."""
+    """Return the live and stopping workers, sorted by name."""
     overrides = {topic: override.limits for topic, override in find_overrides(transactions, (), timeout).items()}
-    return [_to_worker(row, overrides) for row in fetch_rows(transactions, workers_sql.live(), timeout)]
+    return [_to_worker(row, overrides) for row in fetch_rows(transactions, workers_sql.present(), timeout)]
 
 
 def unserved_topics(transactions: Transactions, *, timeout: timedelta) -> list[str]:
@@ -485,7 +506,8 @@ def _to_worker(row: Any, overrides: Mapping[str, dict[str, Any]]) -> LiveWorker:
         if override := overrides.get(topic):
             limits[topic] = apply_override(limits.get(topic, {}), override)
             overridden[topic] = list(override)
-    return LiveWorker(**row._asdict() | {"limits": limits}, overridden=overridden)
+    hung = {topic: [UUID(attempt["job_id"]) for attempt in attempts] for topic, attempts in row.hung.items()}
+    return LiveWorker(**row._asdict() | {"limits": limits, "hung": hung}, overridden=overridden)
 
 
 def _common_words(first: str, last: str) -> str:
@@ -501,6 +523,7 @@ def _status_queries(topics: Collection[str]) -> _Queries:
         ("paused", "pause"): stats_sql.paused(topics),
         ("held", "held_keys"): holds_sql.active(topics or None),
         ("override",): overrides_sql.overrides(topics),
+        ("hung",): workers_sql.hung_by_topic(),
         ("unserved",): stats_sql.unserved(),
     }
 

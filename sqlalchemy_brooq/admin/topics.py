@@ -13,7 +13,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from sqlalchemy_brooq.admin import stats
-from sqlalchemy_brooq.admin.details import Reason
+from sqlalchemy_brooq.admin.details import Reason, explain_hung
 from sqlalchemy_brooq.admin.jobs import fetch_rows
 from sqlalchemy_brooq.admin.limits import TopicLimits, topic_limits
 from sqlalchemy_brooq.admin.redact import HIDDEN, Redactor
@@ -99,7 +99,8 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
         if redactor.covers(["concurrency_key"]):
             keys = [replace(each, key=HIDDEN) for each in keys]
         holds = replace(holds, keys=keys)
-    workers = fetch(workers_sql.live(topic))
+    present = fetch(workers_sql.present())
+    workers = [worker for worker in present if topic in worker.topics]
     leases = fetch(stats_sql.lease_holders([topic]))
     reasons = [_explain_pause(row, redactor) for row in fetch(stats_sql.paused([topic]))]
     if holds:
@@ -109,6 +110,8 @@ def topic_status(transactions: Transactions, topic: str, redactor: Redactor, *, 
         reasons.append(Reason("no_worker", "no worker serves this topic"))
     elif not is_stopped and fetch(stats_sql.ready_age(topic)):
         reasons += _explain_limits(limits.effective, workers, leases)
+    if hung := explain_hung([worker for worker in present if topic in worker.topics or topic in worker.hung]):
+        reasons.append(hung)
     if gone := [holder for holder in leases if holder.is_gone]:
         job_id = next((row.id for row in fetch(stats_sql.job_of_gone_worker(topic))), None)
         reasons.append(Reason("worker_gone", _describe_gone(gone, limits.effective), job_id))

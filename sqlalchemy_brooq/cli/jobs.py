@@ -32,7 +32,7 @@ from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Order, Waiting
 from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
-from sqlalchemy_brooq.util import short_repr
+from sqlalchemy_brooq.util import pluralize, short_repr
 
 _JOB_COLUMNS: Final = ("ID", "TOPIC", "STATE", "ATT>", "WHEN>", "")  # the last is a mark, such as "replayed"
 _STATS_COLUMNS: Final = (
@@ -227,6 +227,8 @@ def _job_row(job: JobView) -> list[str]:
     mark = "worker gone" if job.is_worker_gone else ""
     if job.replayed_by:
         mark = "replayed"
+    elif job.is_hung:
+        mark = "hung"
     elif job.is_crashing:
         mark = "crash loop"
     elif job.awaited_messages:
@@ -315,6 +317,8 @@ def _join_lines(lines: Iterator[str]) -> str | None:
 def _warning_lines(job: JobDetails) -> Iterator[str]:
     if job.is_crashing:
         yield "it keeps killing its worker"
+    if job.is_hung:
+        yield "its handler is hung"
     if job.is_worker_gone:
         yield "its worker is gone"
 
@@ -392,8 +396,8 @@ def stats_command(
     is how many of those two are retries. DONE/H is the number of jobs done in the last hour. BLOCKED jobs are waiting
     for their parents.
 
-    A topic is marked if it is paused or held, or has ready jobs and no worker. A count that exceeds --timeout is
-    estimated from a sample, and shown like "~7000".
+    The last column marks topics in trouble. A count that exceeds --timeout is estimated from a sample, and shown
+    like "~7000".
     """
     with connect(url, schema) as transactions:
         stats = topic_stats(transactions, topics, timeout=timeout)
@@ -428,6 +432,7 @@ def _stats_row(stats: TopicStats) -> list[str]:
         "paused": stats.paused,
         "held": stats.held,
         "no worker": stats.unserved,
+        "hung": stats.hung,
         "crash loop": stats.crashing_job_id,
     }
     mark = ", ".join(label for label, applies in marks.items() if applies)
@@ -440,7 +445,7 @@ def _stats_row(stats: TopicStats) -> list[str]:
 def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
     """List the live workers with their slots, topics and limits.
 
-    A name consists of the host, the process ID and a random part. A worker leaves the list when it begins to stop, or
+    A name consists of the host, the process ID and a random part. A worker leaves the list when it exits, or
     within a minute if it is killed.
     """
     with connect(url, schema) as transactions:
@@ -449,6 +454,10 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
         output.print_json_array(workers)
     elif workers:
         output.print_table(_WORKER_COLUMNS, list(map(_worker_row, workers)), shrink="TOPICS")
+        for worker in workers:
+            for topic, ids in worker.hung.items():
+                slots, jobs = pluralize(len(ids), "hung slot"), ", ".join(map(str, ids))
+                click.echo(output.escape(f"{worker.name} has {slots} of {topic}: {jobs}"))
     else:
         click.echo("no live workers", err=True)
 
@@ -456,5 +465,6 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
 def _worker_row(worker: LiveWorker) -> list[str]:
     ages = (max(worker.as_of - timestamp, timedelta(0)) for timestamp in (worker.started_at, worker.seen_at))
     topics = (f"{name} ({worker.describe_limits(name)})" if name in worker.limits else name for name in worker.topics)
-    cells = (worker.name, worker.version, worker.busy, worker.slots, *map(output.format_age, ages), ", ".join(topics))
+    serves = "(stopping)" if worker.is_stopping else ", ".join(topics)
+    cells = (worker.name, worker.version, worker.busy, worker.slots, *map(output.format_age, ages), serves)
     return list(map(str, cells))

@@ -20,7 +20,7 @@ SERIOUS_FAILURE_SHARE: Final = 0.1
 
 Failures are the failed jobs and the last hour's dead jobs without a replay. The rest are the last hour's done jobs.
 """
-_URGENCY: Final = ("crash loop", "no worker", "paused", "held", "late", "failing")
+_URGENCY: Final = ("crash loop", "hung", "no worker", "paused", "held", "late", "failing")
 _COUNT_FILTERS: Final[dict[str, dict[str, Any]]] = {
     "ready": {"waiting": "ready"},
     "scheduled": {"state": "pending", "waiting": "scheduled"},
@@ -57,6 +57,7 @@ class TopicRow:
         self.paused = counts.paused
         self.is_overridden = counts.override is not None
         self.is_stopped = bool(counts.paused or counts.held)
+        self.hung = counts.hung
         self.unserved = counts.unserved
         self.ready = counts.ready
         self.latency = counts.oldest_ready_seconds
@@ -80,6 +81,8 @@ class TopicRow:
         troubles = []
         if counts.crashing_job_id:
             troubles.append(Trouble("crash loop", "danger"))
+        if counts.hung:
+            troubles.append(Trouble("hung", "danger", pluralize(counts.hung, "slot")))
         if counts.unserved:
             troubles.append(Trouble("no worker", "danger"))
         if counts.paused:

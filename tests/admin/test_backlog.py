@@ -45,6 +45,8 @@ def make_backlog(
         pytest.param({"done": [60, 60, 0, 0]}, None, 0, id="stopped"),
         pytest.param({"done": [1, 0, 0]}, None, 3_000, id="slow jobs"),
         pytest.param({"crashing_job_id": UUID(int=1)}, None, 0, id="crash loop"),
+        pytest.param({"hung": 1}, None, 0, id="hang"),
+        pytest.param({"are_all_slots_hung": True}, None, 0, id="hang in another topic"),
         pytest.param({"paused": True}, None, 0, id="paused"),
     ],
 )

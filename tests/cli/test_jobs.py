@@ -169,6 +169,7 @@ def test_stats_prints_one_row_per_topic(engine: Engine, database_url: URL) -> No
             "failed": 0,
             "dead": 1,
             "dead_at_least": None,
+            "hung": 0,
             "crashing_job_id": None,
             "estimated": [],
             "paused": False,

@@ -62,6 +62,9 @@ def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
         engine,
         "INSERT INTO job (topic, state, created_at, updated_at) SELECT 't', state, at, at"
         " FROM generate_series(now() - interval '299 s', now(), '1 s') at, unnest('{done,pending}'::text[]) state",
+    )
+    run_sql(
+        engine,
         "INSERT INTO job (topic, state, created_at, updated_at)"
         " SELECT 'u', 'done', now() - interval '6 min', updated_at FROM job WHERE state = 'done'",
     )

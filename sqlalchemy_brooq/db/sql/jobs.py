@@ -8,7 +8,7 @@ from functools import cache
 from typing import Any, Final, Literal, TypeAlias
 from uuid import UUID
 
-from sqlalchemy import and_, bindparam, case, cast, false, func, literal_column, or_, select, true, tuple_
+from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal_column, or_, select, true, tuple_
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Double, Text
 
@@ -41,7 +41,7 @@ from sqlalchemy_brooq.db.sql.dependencies import failure
 from sqlalchemy_brooq.db.sql.messages import messages_and_waits
 from sqlalchemy_brooq.db.sql.replays import IS_CLEARED, IS_REPLAY, REPLAY, has_replay, predecessors
 from sqlalchemy_brooq.db.sql.steps import kind_literal, of_kind
-from sqlalchemy_brooq.db.sql.workers import worker_gone
+from sqlalchemy_brooq.db.sql.workers import handler_hung, worker_gone
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, OPTION_COLUMNS, STEP, StepKind
 from sqlalchemy_brooq.states import (
     CANCEL_ATTRIBUTION,
@@ -93,6 +93,7 @@ These are words with a digit, email addresses, and random IDs that happen to hav
 """
 _EXCEPTION_NAME: Final = r"^[A-Z_]\w*"
 _HTTP_STATUS: Final = r"(?i)(?:http|status|code)[a-z_]*\W{1,3}(?:error )?([1-5]\d\d)\M"
+_WORKER_STATUS: Final = worker_gone().label("is_worker_gone"), handler_hung().label("is_hung")
 _STARTS_HOOK: Final = and_(has_unused_hook(), ~in_states(TERMINAL)).label("starts_hook")
 """Whether canceling the job would start a hook."""
 
@@ -315,7 +316,7 @@ def count_matching(where: Conditions, limit: int, *, for_replay: bool) -> AnySel
 
 
 def replay_choices(where: Conditions, limit: int) -> AnySelect:
-    """Select whether any of *limit* matching jobs can be replayed, would continue earlier work, and has a failed step."""
+    """Select whether any of *limit* matching jobs can be replayed, has steps or messages, and has a failed step."""
     job = _statuses().where(*where).limit(limit).subquery().c
     has_no_obstacle = job.replay_id.is_(None), ~job.is_cleared, job.failure.is_(None), job.holder_id.is_(None)
     has_progress = or_(*(exists().where(table.c.job_id == job.id) for table in (STEP, MESSAGE)))
@@ -400,13 +401,13 @@ def _statuses() -> AnySelect:
     return select(*JOB.c["id", "topic", "state"], *obstacles).outerjoin_from(JOB, REPLAY, IS_REPLAY)
 
 
-def is_worker_gone(job_id: UUID) -> AnySelect:
-    """Select whether the job is ``processing`` although its worker has stopped reporting; see `worker_gone`."""
-    return select(worker_gone()).where(JOB.c.id == job_id)
+def worker_status(job_id: UUID) -> AnySelect:
+    """Select (is_worker_gone, is_hung) of a job; see `worker_gone` and `handler_hung`."""
+    return select(*_WORKER_STATUS).where(JOB.c.id == job_id)
 
 
 def _list_jobs(private: Collection[str]) -> AnySelect:
-    return _select_jobs(private, max_bytes=MAX_LISTED_BYTES).add_columns(worker_gone().label("is_worker_gone"))
+    return _select_jobs(private, max_bytes=MAX_LISTED_BYTES).add_columns(*_WORKER_STATUS)
 
 
 def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelect:

@@ -35,7 +35,7 @@ from sqlalchemy_brooq.db.sql.common import (
 from sqlalchemy_brooq.db.sql.dependencies import is_needed
 from sqlalchemy_brooq.db.sql.jobs import error_group, error_type, match_ids, match_states, match_topics, match_waiting
 from sqlalchemy_brooq.db.sql.replays import has_replay
-from sqlalchemy_brooq.db.sql.workers import served_topics, worker_gone
+from sqlalchemy_brooq.db.sql.workers import served_topics, topics_with_all_slots_hung, worker_gone
 from sqlalchemy_brooq.models import JOB, PAUSE
 from sqlalchemy_brooq.states import BLOCKED, CLAIMABLE, LEASED, PRIORITIES, SUSPICIOUS_REQUEUES, TERMINAL, JobState
 
@@ -181,6 +181,12 @@ def unserved() -> AnySelect:
     ages = backlog_ages().subquery()
     statement = select(ages.c.topic, true().label("unserved")).order_by(ages.c.topic)
     return statement.where(ages.c.seconds.is_not(None), ages.c.topic.not_in(served_topics()))
+
+
+def all_slots_hung() -> AnySelect:
+    """Select the topics that have waiting jobs, and a hung handler in every slot: (topic, are_all_slots_hung)."""
+    topic = distinct_topics(in_states(CLAIMABLE)).c.topic
+    return select(topic, true().label("are_all_slots_hung")).where(topic.in_(topics_with_all_slots_hung()))
 
 
 def running_by_worker(topic: str, key: str | None) -> AnySelect:

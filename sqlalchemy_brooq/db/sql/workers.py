@@ -1,16 +1,20 @@
-"""Statements for the list of workers. It is for display only: claims and leases never read it."""
+"""Statements for the list of workers. It is for display only: claims and leases never read it.
+
+The column ``hung`` has a list of attempts for each topic, such as ``{"email": [{"job_id": ..., "claimed_at": ...}]}``.
+``claimed_at`` is a Unix time. It tells a hung attempt from a retry of the same job on the same worker.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from sqlalchemy import and_, delete, exists, func, select
+from sqlalchemy import and_, delete, exists, func, literal_column, or_, select, true
 from sqlalchemy.dialects.postgresql import insert
 from sqlalchemy.sql.expression import ColumnElement, Executable
 
-from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, leased
+from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, json_object, leased
 from sqlalchemy_brooq.models import JOB, WORKERS
 
 STOPPING: Final[Mapping[str, Any]] = {"topics": [], "limits": {}, "slots": 0}
@@ -18,17 +22,19 @@ STOPPING: Final[Mapping[str, Any]] = {"topics": [], "limits": {}, "slots": 0}
 
 _IS_PRESENT: Final = WORKERS.c.expires_at > func.now()
 _IS_LIVE: Final = and_(_IS_PRESENT, WORKERS.c.slots > 0)
+_HUNG_SLOTS: Final = func.jsonb_array_length(func.jsonb_path_query_array(WORKERS.c.hung, literal_column("'$.*[*]'")))
 
 
-def register(worker: Mapping[str, Any], ttl: timedelta) -> Executable:
+def register(worker: Mapping[str, Any], ttl: timedelta, exited: Collection[str] = ()) -> Executable:
     """Insert or renew the row of *worker*, given as column values, to expire after *ttl*.
 
-    It also deletes the expired rows that killed workers have left behind.
+    It also deletes the expired rows that killed workers have left behind, and those of the *exited* workers.
     """
-    others = select(WORKERS.c.name).where(~_IS_PRESENT, WORKERS.c.name != worker["name"])
+    is_gone = or_(~_IS_PRESENT, WORKERS.c.name.in_(exited))
+    others = select(WORKERS.c.name).where(is_gone, WORKERS.c.name != worker["name"])
     purge = delete(WORKERS).where(WORKERS.c.name.in_(others.with_for_update(skip_locked=True))).cte("purge")
     statement = insert(WORKERS).values(**worker, expires_at=func.now() + ttl).add_cte(purge)
-    renewed = {name: statement.excluded[name] for name in ("seen_at", "expires_at", *STOPPING)}
+    renewed = {name: statement.excluded[name] for name in ("seen_at", "expires_at", "hung", *STOPPING)}
     return statement.on_conflict_do_update(index_elements=[WORKERS.c.name], set_=renewed)
 
 
@@ -37,14 +43,41 @@ def unregister(name: str) -> Executable:
     return delete(WORKERS).where(WORKERS.c.name == name)
 
 
-def live(topic: str | None = None) -> AnySelect:
-    """Select the live workers by name, with their number of ``busy`` slots; if given, only those that serve *topic*."""
-    leases = select(JOB.c.locked_by, func.count().label("jobs")).where(leased()).group_by(JOB.c.locked_by).subquery()
-    busy = func.least(func.coalesce(leases.c.jobs, 0), WORKERS.c.slots)  # the other leases are prefetched jobs
-    columns = WORKERS.c["name", "host", "version", "topics", "limits", "slots", "started_at", "seen_at"]
-    workers = select(*columns, busy.label("busy"), NOW.label("as_of")).where(_IS_LIVE)
-    workers = workers.outerjoin_from(WORKERS, leases, leases.c.locked_by == WORKERS.c.name).order_by(WORKERS.c.name)
-    return workers if topic is None else workers.where(WORKERS.c.topics.contains([topic]))
+def present() -> AnySelect:
+    """Select the live and stopping workers by name. ``busy`` includes the hung handlers, which may have no lease."""
+    working = select(JOB.c.locked_by, func.count().label("jobs")).where(leased(), ~handler_hung())
+    leases = working.group_by(JOB.c.locked_by).subquery()
+    # The leases beyond the slots are prefetched jobs.
+    busy = func.least(func.coalesce(leases.c.jobs, 0) + _HUNG_SLOTS, func.nullif(WORKERS.c.slots, 0))
+    columns = WORKERS.c["name", "host", "version", "topics", "limits", "slots", "hung", "started_at", "seen_at"]
+    workers = select(*columns, busy.label("busy"), (~_IS_LIVE).label("is_stopping"), NOW.label("as_of"))
+    workers = workers.outerjoin_from(WORKERS, leases, leases.c.locked_by == WORKERS.c.name)
+    return workers.where(_IS_PRESENT).order_by(WORKERS.c.name)
+
+
+def live(topic: str) -> AnySelect:
+    """Select those of the `present` workers that serve *topic*."""
+    return present().where(_IS_LIVE, WORKERS.c.topics.contains([topic]))
+
+
+def hung_by_topic() -> AnySelect:
+    """Count the hung handlers: (topic, hung)."""
+    entry = func.jsonb_each(WORKERS.c.hung).table_valued("key", "value").lateral()
+    counts = select(entry.c.key.label("topic"), func.sum(func.jsonb_array_length(entry.c.value)).label("hung"))
+    return counts.join_from(WORKERS, entry, true()).where(_IS_PRESENT).group_by(entry.c.key)
+
+
+def topics_with_all_slots_hung() -> AnySelect:
+    """Select the topics whose live workers have a hung handler, of any topic, in every slot."""
+    topic, is_full = served_topics().add_columns((WORKERS.c.slots <= _HUNG_SLOTS).label("is_full")).subquery().c
+    return select(topic).group_by(topic).having(func.bool_and(is_full))
+
+
+def handler_hung() -> ColumnElement[bool]:
+    """Match the running jobs whose current attempt is hung."""
+    attempt = json_object(job_id=JOB.c.id, claimed_at=func.extract("epoch", JOB.c.claimed_at))
+    is_listed = WORKERS.c.hung.contains(func.jsonb_build_object(JOB.c.topic, func.jsonb_build_array(attempt)))
+    return and_(leased(), exists().where(WORKERS.c.name == JOB.c.locked_by, _IS_PRESENT, is_listed).correlate(JOB))
 
 
 def declared_limits() -> AnySelect:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
+from sqlalchemy import Executable
 from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq.config import Config
@@ -15,28 +17,40 @@ from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.db.sql import workers as workers_sql
 from sqlalchemy_brooq.util.log import log
 from sqlalchemy_brooq.util.version import __version__
-from sqlalchemy_brooq.worker.execution.attempt import Handler
+from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.service import Service, ServiceConnection
 
 MIN_TTL: Final = timedelta(seconds=6)
 MAX_TTL: Final = timedelta(seconds=45)
 """Bounds of the time for which a silent worker stays listed. Within these bounds, that time equals the lease."""
 RENEWALS_PER_TTL: Final = 3
+CHECK_INTERVAL: Final = 1.0
+"""Seconds between checks for a change, such as a hung handler, which is written before the next renewal."""
 LOCK_TIMEOUT: Final = "10ms"
 
 
 class Presence(Service):
-    """Renews the row of *worker* until `withdraw` is called. A failure affects neither jobs nor the worker's health."""
+    """Renews the row of *worker* until `withdraw` is called. A failure affects neither jobs nor the worker's health.
+
+    *running* returns the attempts that occupy a slot. The rows of the *exited_workers* are deleted, or a crash loop
+    would look like many idle workers.
+    """
 
     name = "presence"
     essential = False
 
     def __init__(
-        self, connection: ServiceConnection, worker: str, config: Config, handlers: Mapping[str, Handler]
+        self,
+        connection: ServiceConnection,
+        worker: str,
+        config: Config,
+        handlers: Mapping[str, Handler],
+        running: Callable[[], Iterable[Attempt]],
+        exited_workers: Callable[[], Collection[str]],
     ) -> None:
         super().__init__()
-        ttl = min(max(config.lease, MIN_TTL), MAX_TTL)
-        row = {
+        self._ttl = min(max(config.lease, MIN_TTL), MAX_TTL)
+        self._row: dict[str, Any] = {
             "name": worker,
             "host": socket.gethostname(),
             "version": __version__,
@@ -44,29 +58,49 @@ class Presence(Service):
             "limits": {topic: limits for topic, handler in handlers.items() if (limits := _limits_of(handler))},
             "slots": config.workers,
         }
-        self.period = ttl.total_seconds() / RENEWALS_PER_TTL
+        self.period = self._ttl.total_seconds() / RENEWALS_PER_TTL
         self._connection = connection
-        self._statement = workers_sql.register(row, ttl)
-        self._register_stopping = workers_sql.register({**row, **workers_sql.STOPPING}, ttl)
-        self._unregister = workers_sql.unregister(worker)
-        self._warned = self._is_stopping = False
+        self._running = running
+        self._exited_workers = exited_workers
+        self._written: object = None
+        self._renew_at = 0.0
+        self._warned = self._is_stopping = self._is_withdrawn = False
 
     def mark_stopping(self) -> None:
         """Mark the worker's row as stopping, so that the worker no longer counts as serving its topics.
 
         The row is kept, or the jobs that are still running would look like those of a dead worker.
         """
-        self._statement, self._is_stopping = self._register_stopping, True
+        self._is_stopping = True
         self.wake()
 
     def withdraw(self) -> None:
         """Delete the row in the background, and then stop the service. If the deletion fails, the row expires."""
-        self._statement = self._unregister
+        self._is_withdrawn = True
         self.wake()
 
     def run_once(self) -> float:
         """Write or delete the row."""
-        statement = self._statement
+        if self._is_withdrawn:
+            self._execute(workers_sql.unregister(self._row["name"]))
+            self.stop()
+            return self.period
+        row, exited = self._row | {"hung": self._list_hung()}, list(self._exited_workers())
+        if self._is_stopping:
+            row |= workers_sql.STOPPING
+        if (row, exited) != self._written or time.monotonic() >= self._renew_at:
+            self._written, self._renew_at = (row, exited), time.monotonic() + self.period
+            self._execute(workers_sql.register(row, self._ttl, exited))
+        return min(self.period, CHECK_INTERVAL)
+
+    def _list_hung(self) -> dict[str, list[dict[str, Any]]]:
+        hung: dict[str, list[dict[str, Any]]] = {}
+        for claim in (attempt.claim for attempt in self._running() if attempt.hung or attempt.is_stuck):
+            entry = {"job_id": str(claim.id), "claimed_at": claim.claimed_at.timestamp()}
+            hung.setdefault(claim.topic, []).append(entry)
+        return hung
+
+    def _execute(self, statement: Executable) -> None:
         try:
             with self._connection.transaction(lock_timeout=LOCK_TIMEOUT) as connection:
                 connection.execute(statement)
@@ -75,9 +109,6 @@ class Presence(Service):
             if not self._warned and not self._is_stopping:
                 log.warning("%s could not update the list of workers: %s", str(self), format_error(error))
             self._warned = True
-        if statement is self._unregister:
-            self.stop()
-        return self.period
 
 
 def _limits_of(handler: Handler) -> dict[str, Any]:

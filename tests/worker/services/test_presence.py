@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import socket
+import threading
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 from sqlalchemy import Engine, text
@@ -11,16 +15,16 @@ from sqlalchemy import Engine, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.services import presence
 from tests.support.catalogs import run_sql
-from tests.support.commands import invoke, invoke_json
+from tests.support.commands import RunningWorker, invoke, invoke_json, render_url
+from tests.support.dashboard import job_reason, plain_text, topic_reasons
 from tests.support.incident import insert_worker
 from tests.support.queues import MakeQueue, all_settled, count_rows
 from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 from tests.support.web import ApiClient
 
-pytestmark = pytest.mark.extended
 
-
+@pytest.mark.extended
 def test_nothing_depends_on_the_list(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -44,6 +48,7 @@ def test_nothing_depends_on_the_list(
     eventually(lambda: count_rows(engine, "brooq_worker"))
 
 
+@pytest.mark.extended
 def test_worker_is_listed_until_it_stops(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,3 +70,63 @@ def test_worker_is_listed_until_it_stops(
     assert worker["name"] in api.get_page("/workers")
     queue.stop()
     assert count_rows(engine, "brooq_worker") == 0
+
+
+def test_hung_slots_are_busy_with_and_without_a_lease(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(presence, "CHECK_INTERVAL", 0.05)
+    release, api = threading.Event(), ApiClient(engine)
+    queue = make_queue(engine, workers=2, watchdog_grace="50ms")
+    queue.register("slow", lambda _claim: release.wait(), attempt_timeout="50ms", max_execution_timeout="1h")
+    queue.register("t", lambda _claim: None)
+    (job_id,) = insert_jobs(engine, "pending", topic="slow")
+
+    def slots() -> list[tuple[int, int]]:
+        return [(worker["busy"], len(worker["hung"].get("slow", ()))) for worker in api.get("workers")["workers"]]
+
+    queue.start()
+    try:
+        eventually(lambda: slots() == [(1, 1)])
+        assert "Its handler is hung" in api.get_page(f"/jobs/{job_id}")
+        api.post(f"jobs/{job_id}/cancel")
+        api.post(f"jobs/{job_id}/replay")
+        eventually(lambda: slots() == [(2, 2)])
+        (waiting,) = insert_jobs(engine, "pending")
+
+        assert job_reason(api, waiting)["code"] == "hung"
+        assert list(topic_reasons(api)) == ["busy", "hung"]
+        assert api.get("topic?name=t")["counts"]["are_all_slots_hung"] is True
+        assert "Hung handlers of slow occupy 2 slots" in plain_text(api.get_page("/"))
+        assert "2 of 2 2 hung slow" in plain_text(api.get_page("/workers"))
+        assert "2 hung slots of slow" in invoke("workers", url=engine.url).out
+        assert "hung" in invoke("stats", url=engine.url).out
+    finally:
+        release.set()
+    eventually(lambda: slots() == [(0, 0)])
+
+
+@pytest.mark.extended
+def test_retry_beside_its_hung_attempt_has_its_own_slot(engine: Engine) -> None:
+    (job_id,) = insert_jobs(engine, "processing")
+    insert_worker(engine, hung={"t": [{"job_id": str(job_id), "claimed_at": 1.5}]})
+
+    assert invoke_json(engine.url, "workers")[0]["busy"] == 2
+    assert "hung" not in invoke("jobs", url=engine.url).out
+
+
+@pytest.mark.extended
+def test_replacement_removes_the_killed_process_from_the_list(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "import sqlalchemy_brooq\nqueue = sqlalchemy_brooq.Queue()\nqueue.register('t', lambda claim: None)"
+    )
+
+    def pids() -> set[int]:
+        return {int(worker["name"].split(":")[1]) for worker in invoke_json(engine.url, "workers")}
+
+    with RunningWorker("shop:queue", cwd=tmp_path, DATABASE_URL=render_url(engine.url)):
+        (killed,) = eventually(pids)
+        os.kill(killed, signal.SIGKILL)
+        eventually(lambda: pids() - {killed})
+
+        assert killed not in pids()

@@ -9,6 +9,7 @@ import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq import Job
+from tests.support.commands import invoke_json
 from tests.support.pool_app import serving_pid, start, start_waiting, states, wait_for
 from tests.support.processes import ROOT, is_alive
 from tests.support.queues import add_jobs
@@ -30,6 +31,8 @@ def test_stuck_handler_retires_its_process(engine: Engine) -> None:
         assert states(engine, [neighbour, stuck]) == ["processing", "processing"]
         eventually(lambda: [health(worker)[1][key] for key in ("leases", "busy", "hung", "slots")] == [2, 2, 1, 2])
         eventually(lambda: sorted(run_sql(engine, "SELECT slots FROM brooq_worker")) == [0, 2])  # one is stopping
+        (retiring,) = eventually(lambda: [each for each in invoke_json(engine.url, "workers") if each["hung"]])
+        assert (retiring["is_stopping"], retiring["busy"], *retiring["hung"].values()) == (True, 2, [str(stuck)])
 
         Path("neighbour").touch()
         assert wait_for(engine, neighbour, "done")["result"] == pid
