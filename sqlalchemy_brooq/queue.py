@@ -81,7 +81,7 @@ class Queue:
         metrics_registry: The prometheus_client registry for the metrics; the global one by default.
         worker_engine: A psycopg ``Engine`` for the worker's private connections. If *engine* is async or uses another
             driver, the default copies its URL, ``connect_args`` and event listeners; starting raises `LifecycleError`
-            if psycopg cannot use one of them.
+            if psycopg cannot use one of them. If *engine* leads to a pooler, *worker_engine* only listens for new jobs.
 
     Raises:
         TypeError: *engine* is not an ``Engine`` or ``AsyncEngine``, or *session_factory* is for the other kind.

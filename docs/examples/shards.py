@@ -1,7 +1,6 @@
-"""A queue on each of two shards (experimental). Each job is stored in the database of its order.
+"""A queue on each of two shards. Each job is stored in the database of its order.
 
 Set ``EU_URL`` and ``US_URL``, create the tables in both databases, and run ``brooq-worker run shards:shards``.
-If you use a ``session_factory``, pass each copy of the queue a factory that is bound to its own shard.
 """
 
 import os
@@ -9,7 +8,7 @@ from typing import Any
 
 from sqlalchemy import create_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 import sqlalchemy_brooq as brooq
 
@@ -34,12 +33,23 @@ def pack(session: Session, region: str, number: int) -> None:
     session.get_one(Order, number).is_packed = True
 
 
-def shards() -> dict[str, brooq.Queue]:
-    return {region: queue.copy(engine) for region, engine in engines.items()}
-
-
 def choose_shard(mapper: object, instance: Any, clause: object = None) -> Any:
-    return instance.payload["region"] if isinstance(instance, brooq.Job) else instance.region
+    is_queued = isinstance(instance, brooq.Job | brooq.Schedule)
+    return instance.payload["region"] if is_queued else instance.region
+
+
+def task_sessions(region: str) -> sessionmaker[ShardedSession]:
+    return sessionmaker(
+        class_=ShardedSession,
+        shards=engines,
+        shard_chooser=lambda mapper, instance, **_: choose_shard(mapper, instance) if instance else region,
+        identity_chooser=lambda *_, **__: [region],
+        execute_chooser=lambda _: [region],
+    )
+
+
+def shards() -> dict[str, brooq.Queue]:
+    return {region: queue.copy(engines[region], session_factory=task_sessions(region)) for region in engines}
 
 
 def all_shards(*args: object, **kwargs: object) -> list[str]:

@@ -160,6 +160,12 @@ def run_checks(
     yield from _run(engine, "wake-up", _check_notifications, wakeup)
 
 
+def can_run_jobs(connection: Connection) -> bool:
+    """Return whether the role of *connection* may read and write all jobs. Raise `SchemaMismatch` if it finds none."""
+    check_schema(connection)
+    return not any(finding.level.needs_attention for finding in _check_privileges(connection))
+
+
 def check_startup(connection: Connection, queue_name: str | None = None) -> None:
     """Raise `SchemaMismatch` for the wrong table, and warn about other conditions under which jobs cannot run.
 

@@ -42,7 +42,7 @@ from sqlalchemy_brooq.models import (
     validate_topic,
 )
 from sqlalchemy_brooq.payload import Serializer, encode_payload
-from sqlalchemy_brooq.producer import graph
+from sqlalchemy_brooq.producer import graph, shards
 from sqlalchemy_brooq.producer.copy import IncompleteCopyError, copy_jobs
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.states import Enqueued
@@ -165,6 +165,7 @@ def insert_with_ancestors(
     except DBAPIError as error:
         raise_if_outdated(connection, error)
         raise
+    shards.record_location(connection, (row.job for row in rows))
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
         changes.count(row.topic, created=result.created, scheduled=_needs_no_wakeup(row))
@@ -193,6 +194,7 @@ def validate_with_ancestors(connection: Connection, rows: Sequence[InsertParams]
     """
     if _has_children(rows):
         ancestors = graph.cascade(connection, [row.job for row in rows])
+        shards.check_ancestors(connection, ancestors)
         rows = [*rows, *(prepare(job, json_serializer(connection.dialect)) for job in ancestors)]
         graph.reject_cycles(row.job for row in rows)
     _reject_own_key(connection, rows)
@@ -247,6 +249,7 @@ def insert_transient(connection: Connection, rows: Sequence[InsertParams], chang
     """Insert jobs without adding them to a session, and set their ``id`` and ``created``. Use COPY where possible."""
     copied = _try_copy(connection, rows)
     inserted = insert_with_ancestors(connection, [row for row in rows if row.job not in copied], changes)
+    shards.record_location(connection, copied)
     for row in copied.values():
         row.job.__dict__["created"] = True  # a transient object needs no change tracking
         changes.count(row.topic, created=True)

@@ -245,10 +245,13 @@ class WorkerConnections:
     def __iter__(self) -> Iterator[PrivateConnection]:
         return iter(self._connections.values())
 
-    def get(self, name: str) -> PrivateConnection:
-        """Return the connection called *name*, which connects on first use. Call this before the worker starts."""
+    def get(self, name: str, engine: Engine | None = None) -> PrivateConnection:
+        """Return the connection called *name*, which connects on first use. Call this before the worker starts.
+
+        The first call for a name may choose another *engine* than the worker's.
+        """
         if name not in self._connections:
-            self._connections[name] = PrivateConnection(self._engine)
+            self._connections[name] = PrivateConnection(engine or self._engine)
         return self._connections[name]
 
 

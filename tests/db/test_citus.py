@@ -1,13 +1,16 @@
-"""Every feature in a Citus distributed schema. ``BROOQ_TEST_CITUS_URL`` names a coordinator with two or more nodes."""
+"""Every feature in a Citus distributed schema, and crashes under load. Run them with ``tox run -e citus``."""
 
 from __future__ import annotations
 
 import os
+import re
+import signal
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 from secrets import token_hex
 from typing import Any, Final
@@ -24,16 +27,15 @@ from sqlalchemy_brooq.db.errors import is_row_rejected
 from sqlalchemy_brooq.db.sql import holds as holds_sql
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
-from sqlalchemy_brooq.migrations.runner import database_url
 from tests.support.catalogs import run_sql
 from tests.support.checks import findings_for, single_problem
-from tests.support.commands import invoke
+from tests.support.citus import Cluster, citus_cluster
+from tests.support.commands import RunningWorker, invoke, render_url
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows, create_probe_table
 from tests.support.rows import STATE_COLUMNS, hold_keys, insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 from tests.support.web import ApiClient
 
-CITUS_URL: Final = os.environ.get("BROOQ_TEST_CITUS_URL", "")
 DISTRIBUTE: Final = "SELECT citus_schema_distribute(current_schema()::regnamespace)"
 NODE: Final = "SELECT nodename, nodeport FROM citus_shards WHERE table_name = 'job'::regclass"
 APPLICATION: Final = """
@@ -41,20 +43,44 @@ import os, sqlalchemy as sa, sqlalchemy_brooq as brooq
 queue = brooq.Queue(sa.create_engine(os.environ["DATABASE_URL"], poolclass=sa.NullPool))
 queue.register("t", lambda claim: None)
 """
+SHOP: Final = """
+import os, time, sqlalchemy as sa, sqlalchemy_brooq as brooq
+config = brooq.Config(workers=4, lease="5s", reaper_period="1s", backoff_base="100ms", backoff_max="1s")
+queue = brooq.Queue(sa.create_engine(os.environ["DATABASE_URL"]), config)
+
+@queue.handler("pack", transactional=True)
+def pack(claim, session):
+    session.execute(sa.text("INSERT INTO probe (n, note) VALUES (:n, 'packed')"), {"n": claim.payload})
+    claim.chain(brooq.Job("ship", claim.payload))
+    if claim.payload == 50 and not os.path.exists("crashed"):
+        print("holding", os.getpid(), flush=True)
+        while not os.path.exists("crashed"):
+            time.sleep(0.01)
+
+@queue.handler("ship", transactional=True)
+def ship(claim, session):
+    session.execute(sa.text("INSERT INTO probe (n, note) VALUES (:n, 'shipped')"), {"n": claim.payload})
+"""
+"""An application in which order 50 keeps an uncommitted write until the crash, while the other orders go on."""
 REPEATS: Final = 15
 """Enough executions for the driver to prepare a statement, and for the server to try a generic plan."""
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(not CITUS_URL, reason="BROOQ_TEST_CITUS_URL is not set"),
-    pytest.mark.xdist_group("citus"),
+    pytest.mark.skipif(not os.environ.get("BROOQ_TEST_CITUS"), reason="run with tox run -e citus"),
 ]
 
 
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with citus_cluster() as cluster:
+        yield cluster
+
+
 @contextmanager
-def local_schema() -> Iterator[Engine]:
+def local_schema(cluster: Cluster) -> Iterator[Engine]:
     name = f"brooq_test_{token_hex(6)}"
-    engine = create_engine(database_url(CITUS_URL).update_query_dict({"options": f"-csearch_path={name}"}))
+    engine = create_engine(cluster.coordinator.url().update_query_dict({"options": f"-csearch_path={name}"}))
     run_sql(engine, f"CREATE SCHEMA {name}")
     try:
         migrate(engine)
@@ -65,8 +91,8 @@ def local_schema() -> Iterator[Engine]:
 
 
 @pytest.fixture
-def engine() -> Iterator[Engine]:
-    with local_schema() as engine:
+def engine(cluster: Cluster) -> Iterator[Engine]:
+    with local_schema(cluster) as engine:
         run_sql(engine, DISTRIBUTE)
         yield engine
 
@@ -95,8 +121,8 @@ def test_migrations_run_in_distributed_schema(engine: Engine) -> None:
 
 
 @pytest.mark.usefixtures("engine")
-def test_local_table_is_reported(make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
-    with local_schema() as local:
+def test_local_table_is_reported(cluster: Cluster, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
+    with local_schema(cluster) as local:
         queue = make_queue(local)
         queue.register("t", lambda _: None)
         queue.start()
@@ -106,8 +132,8 @@ def test_local_table_is_reported(make_queue: MakeQueue, caplog: pytest.LogCaptur
         assert "not in a distributed schema" in caplog.text
 
 
-def test_check_finds_that_distributed_rows_cannot_be_claimed() -> None:
-    with local_schema() as engine:
+def test_check_finds_that_distributed_rows_cannot_be_claimed(cluster: Cluster) -> None:
+    with local_schema(cluster) as engine:
         run_sql(engine, "ALTER TABLE job DROP CONSTRAINT job_pkey")
         run_sql(engine, "SELECT create_distributed_table('job', 'topic', shard_count => 2)")
 
@@ -278,7 +304,9 @@ def test_limits_hold_across_workers(engine: Engine, queue: brooq.Queue, make_que
 
 def test_dependencies_and_replay(engine: Engine, queue: brooq.Queue, session: Session) -> None:
     queue.register("t", lambda claim: claim.parents())
-    parents = [Job("t", delay="1h", concurrency_key="k") for _ in range(REPEATS)]
+    brooq.pause(session, "t")
+    session.commit()
+    parents = [Job("t", concurrency_key="k") for _ in range(REPEATS)]
     for parent in parents:
         add_jobs(engine, Job("t", depends_on=[parent], concurrency_key="k"))
     queue.start()
@@ -286,6 +314,7 @@ def test_dependencies_and_replay(engine: Engine, queue: brooq.Queue, session: Se
     for parent in parents:
         brooq.cancel(session, parent.id)
     brooq.replay(session, parents.pop().id)  # its child is still blocked
+    brooq.resume(session, "t")
     session.commit()
     eventually(all_settled(engine))
     for parent in parents:
@@ -394,3 +423,57 @@ def test_schema_moves_under_load(engine: Engine, make_queue: MakeQueue, mode: st
     assert fetch(engine, NODE) != source
     assert count_by_state(engine) == {"done": len(ids)}
     assert sorted(row.job_id for row in fetch(engine, "SELECT job_id FROM probe")) == sorted(ids)
+
+
+@contextmanager
+def taking_orders(engine: Engine) -> Iterator[list[int]]:
+    """Keep committing an order together with its job, and yield the numbers whose commit was confirmed."""
+    confirmed: list[int] = []
+    stop = threading.Event()
+
+    def produce() -> None:
+        for number in count():
+            if stop.wait(0.02):
+                return
+            with suppress(DBAPIError), Session(engine) as session:
+                session.execute(text("INSERT INTO probe (n, note) VALUES (:n, 'ordered')"), {"n": number})
+                session.add(Job("pack", number))
+                session.commit()
+                confirmed.append(number)
+
+    with ThreadPoolExecutor() as pool:
+        producer = pool.submit(produce)
+        try:
+            yield confirmed
+        finally:
+            stop.set()
+            producer.result()
+
+
+@pytest.mark.parametrize("victim", ["node", "coordinator", "worker"])
+def test_each_write_happens_once_despite_crash(cluster: Cluster, engine: Engine, tmp_path: Path, victim: str) -> None:
+    create_probe_table(engine)
+    (tmp_path / "shop.py").write_text(SHOP)
+    servers = {"node": cluster.nodes[fetch(engine, NODE)[0].nodeport], "coordinator": cluster.coordinator}
+
+    with RunningWorker("shop:queue", "--processes=2", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as worker:
+        worker.announcement()
+        with taking_orders(engine) as confirmed:
+            pid, *_ = eventually(lambda: re.findall(r"holding (\d+)\n", worker.out))
+            if victim == "worker":
+                os.kill(int(pid), signal.SIGKILL)
+            else:
+                servers[victim].kill()
+                servers[victim].start()
+            (tmp_path / "crashed").touch()
+            before = len(confirmed)
+            eventually(lambda: len(confirmed) > before + 50)
+        engine.dispose()
+        eventually(all_settled(engine))
+        assert worker.end(timeout=WAIT_TIMEOUT) == 0
+
+    writes = dict(fetch(engine, "SELECT note, array_agg(n ORDER BY n) FROM probe GROUP BY note"))
+    assert writes["ordered"] == writes["packed"] == writes["shipped"]
+    assert set(confirmed) <= set(writes["ordered"])
+    assert count_by_state(engine) == {"done": 2 * len(writes["ordered"])}
+    assert fetch(engine, "SELECT id FROM job WHERE payload = '50' AND (requeues > 0 OR errors IS NOT NULL)")

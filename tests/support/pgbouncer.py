@@ -8,9 +8,8 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 import pytest
@@ -29,7 +28,7 @@ needs_pgbouncer = pytest.mark.skipif(EXECUTABLE is None, reason="pgbouncer is no
 
 _SETTINGS: Final = """
 [databases]
-* = host={directory} port=5432 user=postgres
+* = host={directory} port=5432 user={user} {options}
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
@@ -57,6 +56,27 @@ class PooledServer:
 
     server: LocalPostgres
     port: int
+    sessions: int
+    running: ExitStack
+
+    def start(self, *, user: str = "postgres", read_only: bool = False) -> None:
+        """Start the pooler, which logs in as *user*. With *read_only*, its connections behave like a standby's."""
+        assert EXECUTABLE is not None
+        home = self.server.directory / "pooler"
+        home.mkdir(exist_ok=True)
+        options = "connect_query='SET default_transaction_read_only = on'" if read_only else ""
+        values = {"directory": self.server.directory, "port": self.port, "sessions": self.sessions, "home": home}
+        (home / "ini").write_text(_SETTINGS.format(user=user, options=options, **values))
+        (log := home / "pgbouncer.log").write_text("")
+        chown_to_server_user(home)
+        pooler = subprocess.Popen([EXECUTABLE, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **server_user())
+        self.running.enter_context(pooler)
+        self.running.callback(pooler.send_signal, signal.SIGQUIT)
+        eventually(lambda: "process up" in log.read_text(), message="the pooler didn't start")
+
+    def stop(self) -> None:
+        """Stop the pooler at once. The server keeps running."""
+        self.running.close()
 
     @property
     def url(self) -> URL:
@@ -85,26 +105,8 @@ def _with_values(statement: str, values: str | None) -> str:
 @contextmanager
 def pgbouncer(*, sessions: int = POOL_SIZE, log_statements: bool = True) -> Iterator[PooledServer]:
     """Start a server and a pooler in front of it."""
-    assert EXECUTABLE is not None
     settings = {"log_statement": "all" if log_statements else "none", "log_line_prefix": "> ", "max_connections": "50"}
-    with LocalPostgres(durable=False, settings=settings) as server:
-        port = free_port()
-        home = server.directory / "pooler"
-        home.mkdir()
-        ini = _SETTINGS.format(directory=server.directory, port=port, sessions=sessions, home=home)
-        (home / "ini").write_text(ini)
-        for path in (home / "ini", home):
-            chown_to_server_user(path)
-        user = server_user()
-        with subprocess.Popen([EXECUTABLE, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **user) as pooler:
-            try:
-                eventually(
-                    lambda: "process up" in _read_if_exists(home / "pgbouncer.log"), message="the pooler didn't start"
-                )
-                yield PooledServer(server, port)
-            finally:
-                pooler.send_signal(signal.SIGQUIT)
-
-
-def _read_if_exists(path: Path) -> str:
-    return path.read_text() if path.exists() else ""
+    with LocalPostgres(durable=False, settings=settings) as server, ExitStack() as running:
+        pooled = PooledServer(server, free_port(), sessions, running)
+        pooled.start()
+        yield pooled

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import ssl
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,10 +23,11 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, online, stamp
 from sqlalchemy_brooq.worker.claiming import search
-from tests.support.commands import run_every_feature
+from tests.support.catalogs import run_sql
+from tests.support.commands import RunningWorker, free_port, http_get, render_url, run_every_feature
 from tests.support.pgbouncer import PooledServer, needs_pgbouncer, pgbouncer
-from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, create_probe_table
-from tests.support.waiting import eventually, job_row
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows, create_probe_table
+from tests.support.waiting import assert_faster, eventually, job_row
 
 pytestmark = [pytest.mark.slow, needs_pgbouncer]
 
@@ -39,6 +41,19 @@ ASYNCPG: dict[str, Any] = {
     },
     "poolclass": NullPool,
 }
+
+#: The guide's setup with a direct ``worker_engine``. The task writes on a connection of its own.
+SHOP = """
+import os, sqlalchemy as sa, sqlalchemy_brooq as brooq
+engine = sa.create_engine(os.environ["DATABASE_URL"], poolclass=sa.NullPool)
+config = brooq.Config(max_attempts=1, poll_interval="1h")
+queue = brooq.Queue(engine, config, worker_engine=sa.create_engine(os.environ["DIRECT_URL"]))
+
+@queue.task
+def write():
+    with engine.begin() as connection:
+        connection.execute(sa.text("INSERT INTO probe DEFAULT VALUES"))
+"""
 
 #: Matches logged statements that create or use session state.
 SESSION_STATE = re.compile(
@@ -322,6 +337,76 @@ def test_direct_worker_engine_receives_notifications(
             connection.execute(text("INSERT INTO job (topic) VALUES ('t')"))
             connection.execute(text("SELECT pg_notify('brooq', 't')"))
         eventually(lambda: count_by_state(engine) == {"done": 2})
+
+
+@pytest.fixture
+def restarted(pooled: PooledServer) -> Iterator[None]:
+    """Restore the shared pooler after a test that stops it."""
+    yield
+    pooled.stop()
+    pooled.start()
+
+
+@pytest.mark.usefixtures("restarted")
+@pytest.mark.parametrize(
+    ("fault", "driver"), [("read-only", "psycopg"), ("down", "psycopg"), ("down at startup", "psycopg2")]
+)
+def test_direct_worker_engine_claims_nothing_while_pooler_fails(
+    pooled: PooledServer, engine: Engine, tmp_path: Path, fault: str, driver: str
+) -> None:
+    def start_delay() -> float:
+        (job_id,) = add_jobs(engine, brooq.Job("write"))
+        eventually(all_settled(engine))
+        row = job_row(engine, job_id)
+        return float((row["claimed_at"] - row["created_at"]).total_seconds())
+
+    (tmp_path / "shop.py").write_text(SHOP)
+    url, direct = render_url(pooled.url.set(drivername=f"postgresql+{driver}")), render_url(pooled.direct)
+    if fault == "down at startup":
+        pooled.stop()
+    address = f"127.0.0.1:{free_port()}"
+    health = f"http://{address}/healthz"
+    with RunningWorker("shop:queue", "--listen", address, cwd=tmp_path, DATABASE_URL=url, DIRECT_URL=direct) as worker:
+        if fault == "down at startup":
+            eventually(lambda: "cannot reach the database" in worker.err)
+        else:
+            worker.announcement()
+            eventually(lambda: http_get(health)[0] == 200)
+            pooled.stop()
+        if fault == "read-only":
+            pooled.start(read_only=True)
+        add_jobs(engine, *(brooq.Job("write") for _ in range(10)))
+        eventually(lambda: http_get(health)[0] == 503 or "dead" in count_by_state(engine))
+        assert count_by_state(engine) == {"pending": 10}
+
+        pooled.stop()
+        pooled.start()
+        eventually(lambda: all_settled(engine)() and http_get(health)[0] == 200)
+        assert (count_by_state(engine), count_rows(engine)) == ({"done": 10}, 10)
+        assert_faster(start_delay, 0.1)
+        assert "polls instead" not in worker.err
+        assert worker.end() == 0
+
+
+@pytest.mark.usefixtures("restarted")
+@pytest.mark.parametrize("obstacle", ["privileges", "driver"])
+def test_worker_engine_claims_if_worker_cannot_use_pooler(
+    make_queue: MakeQueue, pooled: PooledServer, engine: Engine, make_engine: Callable[..., Any], obstacle: str
+) -> None:
+    if obstacle == "privileges":
+        run_sql(engine, "CREATE ROLE producer LOGIN; GRANT SELECT, INSERT ON job TO producer")
+        pooled.stop()
+        pooled.start(user="producer")
+        application = make_engine()
+    else:
+        url = pooled.url.set(drivername="postgresql+asyncpg")
+        application = create_async_engine(url, connect_args={"ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)})
+    queue = make_queue(application, options={"worker_engine": engine})
+    queue.register("t", lambda _: None)
+    add_jobs(engine, brooq.Job("t"))
+
+    with queue:
+        eventually(lambda: count_by_state(engine) == {"done": 1})
 
 
 def test_every_feature(tmp_path: Path) -> None:

@@ -17,11 +17,11 @@ from sqlalchemy import Connection, Dialect, Engine, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from sqlalchemy_brooq.db.errors import format_error
-from sqlalchemy_brooq.models import BIND_ARGUMENTS, MAPPER, Job, use_tables
-from sqlalchemy_brooq.producer import insert, notify
+from sqlalchemy_brooq.models import Job, use_tables
+from sqlalchemy_brooq.producer import insert, notify, shards
 from sqlalchemy_brooq.producer.orm import extensions
 from sqlalchemy_brooq.states import Enqueued
-from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer, shard_router
+from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer
 from sqlalchemy_brooq.util.log import late_logger
 
 _LOGGER_NAME: Final = "sqlalchemy_brooq.producer.after_commit"  # applications may have configured this name
@@ -57,8 +57,9 @@ def add(session: Session, job: Job) -> None:
 
 def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
     """Enqueue *jobs* without the transaction of *session*. The objects stay transient."""
+    shards.check_jobs(session, jobs)
     results = []
-    for bind, group in groupby(jobs, partial(_get_bind, session)):
+    for bind, group in groupby(jobs, partial(shards.get_bind, session)):
         use_tables(bind.dialect)
         rows = [insert.prepare(job, json_serializer(bind.dialect)) for job in group]
         changes = notify.JobChanges()
@@ -68,10 +69,6 @@ def enqueue(session: Session, jobs: Sequence[Job]) -> list[Enqueued]:
                 changes.find_table(connection)
             notify.report(connection, changes)
     return results
-
-
-def _get_bind(session: Session, job: Job) -> Engine | Connection:
-    return session.get_bind(MAPPER, instance=job) if shard_router(session) else session.get_bind(**BIND_ARGUMENTS)
 
 
 @contextmanager

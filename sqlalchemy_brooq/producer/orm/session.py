@@ -276,7 +276,7 @@ def _find_related(jobs: Collection[Job], others: Collection[Job]) -> list[Job]:
 def _defer(session: Session, jobs: Collection[Job]) -> None:
     """Leave the pending *jobs* to the end of the flush. Validate them now: an error in the flush would roll it back."""
     rows = dict(enumerate(map(binds.get_preparer(session), jobs)))
-    if any(parents_of(job) or job.unique_key for job in jobs):
+    if any(parents_of(job) or job.unique_key or job.on_failure for job in jobs):
         for connection, group in binds.group_by_connection(session, rows).items():
             insert.validate_with_ancestors(connection, list(group.values()))
     for job in jobs:
