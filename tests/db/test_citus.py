@@ -120,6 +120,25 @@ def test_migrations_run_in_distributed_schema(engine: Engine) -> None:
     assert [(each.check, each.level) for each in findings_for(engine, topics=frozenset())] == [("schema", Level.NOTE)]
 
 
+def test_steps_are_converted_in_both_directions(engine: Engine) -> None:
+    migrate(engine, to="brooq0003")
+    parent, child = insert_jobs(engine, "dead", count=2)
+    steps = {"a": "1", "error:".ljust(255) + "b": '{"handled": false}', "": "{}", "nap": '{"sleep": 1.0}'}
+    steps["received:".ljust(255) + "m"] = "null"
+    for name, value in steps.items():
+        run_sql(engine, f"INSERT INTO brooq_step (job_id, name, value) VALUES ('{child}', '{name}', '{value}')")
+    run_sql(engine, f"INSERT INTO brooq_dependency (job_id, parent_id, required) VALUES ('{child}', '{parent}', true)")
+
+    migrate(engine)
+    kinds = dict(fetch(engine, "SELECT name, kind FROM brooq_step"))
+    assert kinds == {"a": "result", "b": "failure", "batches": "cursor", "nap": "sleep", "m": "message"}
+    assert fetch(engine, "SELECT position FROM brooq_dependency") == [(0,)]
+    assert [(each.check, each.level) for each in findings_for(engine, topics=frozenset())] == [("schema", Level.NOTE)]
+
+    migrate(engine, to="brooq0003")
+    assert dict(fetch(engine, "SELECT name, value::text FROM brooq_step")) == steps
+
+
 @pytest.mark.usefixtures("engine")
 def test_local_table_is_reported(cluster: Cluster, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
     with local_schema(cluster) as local:
@@ -222,6 +241,25 @@ def test_replays_continue(engine: Engine, queue: brooq.Queue, session: Session) 
     session.commit()
     assert [queue.result(job_id, timeout="2m") for job_id in copies] == [[True, 1, 2]] * REPEATS
     assert "ValueError" in ApiClient(engine).get_page(f"/jobs/{copies[0]}")
+
+
+def test_replay_retries_handled_steps(engine: Engine, queue: brooq.Queue, session: Session) -> None:
+    @queue.handler("t", keep_result=True, max_attempts=1)
+    def handle(claim: Claim) -> Any:
+        first = claim.step("first", lambda: claim.id == claim.original_id)
+        with suppress(brooq.StepFailed):
+            return [first, claim.step("broken", lambda: 1 // (claim.id != claim.original_id))]
+        claim.step("refund", int)
+        raise brooq.FailJob
+
+    ids = add_jobs(engine, *(Job("t") for _ in range(REPEATS)))
+    queue.start()
+    eventually(lambda: count_by_state(engine) == {"dead": REPEATS})
+    assert "retry_steps" in ApiClient(engine).get_page(f"/jobs/{ids[0]}")
+    copies = [brooq.replay(session, job_id, retry_steps=True).id for job_id in ids]
+    session.commit()
+
+    assert [queue.result(job_id, timeout="2m") for job_id in copies] == [[True, 1]] * REPEATS
 
 
 def test_batches_hooks_and_replay(engine: Engine, queue: brooq.Queue, session: Session) -> None:

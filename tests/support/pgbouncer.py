@@ -12,12 +12,14 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
+import psycopg
 import pytest
 from sqlalchemy import URL
 
 from sqlalchemy_brooq.db.embedded import chown_to_server_user, server_user
 from tests.support.commands import free_port
 from tests.support.local_postgres import LocalPostgres
+from tests.support.postgres import conninfo
 from tests.support.waiting import eventually
 
 EXECUTABLE: Final = shutil.which("pgbouncer", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/usr/local/sbin")
@@ -28,7 +30,7 @@ needs_pgbouncer = pytest.mark.skipif(EXECUTABLE is None, reason="pgbouncer is no
 
 _SETTINGS: Final = """
 [databases]
-* = host={directory} port=5432 user={user} {options}
+* = host={directory} port=5432 user={user}
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
@@ -38,6 +40,7 @@ pool_mode = transaction
 default_pool_size = {sessions}
 max_client_conn = 200
 logfile = {home}/pgbouncer.log
+admin_users = postgres
 ignore_startup_parameters = extra_float_digits
 """
 
@@ -59,20 +62,27 @@ class PooledServer:
     sessions: int
     running: ExitStack
 
-    def start(self, *, user: str = "postgres", read_only: bool = False) -> None:
-        """Start the pooler, which logs in as *user*. With *read_only*, its connections behave like a standby's."""
+    def start(self, *, user: str = "postgres") -> None:
+        """Start the pooler, which logs in as *user*."""
         assert EXECUTABLE is not None
         home = self.server.directory / "pooler"
         home.mkdir(exist_ok=True)
-        options = "connect_query='SET default_transaction_read_only = on'" if read_only else ""
         values = {"directory": self.server.directory, "port": self.port, "sessions": self.sessions, "home": home}
-        (home / "ini").write_text(_SETTINGS.format(user=user, options=options, **values))
+        (home / "ini").write_text(_SETTINGS.format(user=user, **values))
         (log := home / "pgbouncer.log").write_text("")
         chown_to_server_user(home)
         pooler = subprocess.Popen([EXECUTABLE, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **server_user())
         self.running.enter_context(pooler)
         self.running.callback(pooler.send_signal, signal.SIGQUIT)
         eventually(lambda: "process up" in log.read_text(), message="the pooler didn't start")
+
+    def make_read_only(self) -> None:
+        """Until the next `start`, use read-only server connections. The clients stay connected, and are not told."""
+        ini, option = self.server.directory / "pooler/ini", "connect_query='SET default_transaction_read_only = on'"
+        ini.write_text(ini.read_text().replace("* = ", f"* = {option} "))
+        with psycopg.connect(conninfo(self.url.set(database="pgbouncer")), autocommit=True) as console:
+            for command in ("RELOAD", "RECONNECT", "WAIT_CLOSE"):
+                console.execute(command)
 
     def stop(self) -> None:
         """Stop the pooler at once. The server keeps running."""

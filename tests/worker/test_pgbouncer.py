@@ -372,9 +372,7 @@ def test_direct_worker_engine_claims_nothing_while_pooler_fails(
         else:
             worker.announcement()
             eventually(lambda: http_get(health)[0] == 200)
-            pooled.stop()
-        if fault == "read-only":
-            pooled.start(read_only=True)
+            {"down": pooled.stop, "read-only": pooled.make_read_only}[fault]()
         add_jobs(engine, *(brooq.Job("write") for _ in range(10)))
         eventually(lambda: http_get(health)[0] == 503 or "dead" in count_by_state(engine))
         assert count_by_state(engine) == {"pending": 10}
