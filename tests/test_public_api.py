@@ -110,7 +110,9 @@ def test_task_stands_for_its_topic(engine: Engine, session: Session, make_queue:
         wrapped.append(claim.topic)
         yield
 
-    session.add_all([brooq.Job(send, {"to": "Ada"}), other.job(), brooq.Schedule("daily", send, every="1d")])
+    session.add_all(
+        [brooq.Job(send, {"to": "Ada"}), other.job(), brooq.Schedule("daily", send, {"to": "Ada"}, every="1d")]
+    )
     session.flush()
     assert brooq.pause(session, send)
     assert session.scalar(text("SELECT topic FROM brooq_pause")) == "mail.send"
