@@ -479,7 +479,11 @@ def test_helpers_never_commit_the_scoped_session_of_the_test(engine: Engine, mak
     db = scoped_session(sessionmaker(engine), scope)
     queue = make_queue(engine, options={"session_factory": db})
     queue.handler("transactional", transactional=True)(lambda claim, session: write(db, claim.topic))
-    queue.handler("ordinary")(lambda claim: (write(db, claim.topic), db.commit()))
+
+    @queue.task
+    def ordinary() -> None:
+        write(db, "ordinary")
+        db.commit()
 
     with db() as session:
         db.add_all([Entry(label="test"), brooq.Job("transactional"), brooq.Job("ordinary")])
