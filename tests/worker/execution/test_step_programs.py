@@ -159,7 +159,7 @@ class Run:
                 case "retry":
                     raise brooq.RetryLater  # noqa: B904
                 case "other":
-                    raise RuntimeError  # noqa: B904
+                    raise RuntimeError from None
         else:
             has_finished_step = any(each.kind == "step" and each.name in self.outcomes for each in walk(node.handler))
             self.require(not has_finished_step or self.has_caught_concurrently, f"a branch of {node} was left")
@@ -233,7 +233,9 @@ class Run:
 
     def note_replay(self, *, was_dead: bool) -> None:
         error = self.ended_with
-        is_ended_by_step = was_dead and error is not None and isinstance(error.__cause__ or error, FAILURES)
+        while error is not None and not isinstance(error, FAILURES):
+            error = error.__cause__ if error.__suppress_context__ else error.__context__
+        is_ended_by_step = was_dead and error is not None
         if is_ended_by_step and self.mode == "concurrent":
             self.repeatable = {name for name, outcome in self.outcomes.items() if outcome == FAILED}
         elif is_ended_by_step:
