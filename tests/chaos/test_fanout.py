@@ -148,7 +148,7 @@ def test_fan_out_survives_pauses_recycling_kills_and_retention(engine: Engine, t
             with paused(engine, topic):
                 eventually(lambda: is_holding_back(engine), message=f"the pause of {topic} held back no job")
             eventually(lambda: kill_worker_after_step(engine))
-        eventually(lambda: supervisor.err.count("exited with code 0; replacing it") >= MIN_RECYCLED)
+        eventually(lambda: supervisor.err.count("has retired") >= MIN_RECYCLED)
         with Session(engine) as session, session.begin():
             session.get_one(brooq.Schedule, "tick").paused = True
         eventually(lambda: not count(engine, "job"), message="jobs are stranded")
