@@ -164,6 +164,9 @@ def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:
     while len(recent) > MIN_SPEED_MINUTES and sum(recent[1:]) >= SPEED_SAMPLE_SIZE:
         recent = recent[1:]
     active = [index for index, count in enumerate(recent) if count]
-    speed = traffic.per_minute(recent[active[0] :])  # the idle minutes before a burst say nothing about its speed
+    working = recent[active[0] :]  # the idle minutes before a burst say nothing about its speed
+    if len(working) > 1 and working[0] < working[1]:
+        working = working[1:]  # the burst began during that minute
+    speed = traffic.per_minute(working)
     idle_minutes = len(recent[active[-1] + 1 : -1])
     return speed if idle_minutes * speed < MISSED_JOBS else 0

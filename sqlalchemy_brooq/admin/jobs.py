@@ -402,7 +402,8 @@ def iter_jobs(
 
 def count_jobs(transactions: Transactions, query: JobQuery, *, limit: int, timeout: timedelta) -> MatchCounts:
     """Count the matching jobs within `JobQuery.period`, stopping at *limit* + 1."""
-    statement = jobs_sql.count_matching(query.conditions(bounded=True), limit + 1, for_replay=query.by_end)
+    for_replay = query.by_end and not query.hide_replayed
+    statement = jobs_sql.count_matching(query.conditions(bounded=True), limit + 1, for_replay=for_replay)
     rows = {row.state: row for row in fetch_rows(transactions, statement, timeout)}
     states = {state: rows[state].jobs for state in JobState if state in rows}
     return MatchCounts(states, sum(row.replayed for row in rows.values()), sum(row.hooks for row in rows.values()))

@@ -465,8 +465,8 @@ def failure_groups(
     topics = [] if topic is None else [topic]
     if topics and not dead.is_complete:
         dead = find_dead(transactions, topics, timeout=timeout)
-    dead_ids = [job.id for job in dead.rows if topic in (None, job.topic)]
-    statement = stats_sql.failure_groups(topics, dead_ids, MAX_FAILURES, MAX_FAILURE_GROUPS, by_message=by_message)
+    dead_jobs = [job for job in dead.rows if topic in (None, job.topic)]
+    statement = stats_sql.failure_groups(topics, dead_jobs, MAX_FAILURES, MAX_FAILURE_GROUPS, by_message=by_message)
     groups = []
     for row in fetch_rows(transactions, statement, timeout):
         values = row._asdict()

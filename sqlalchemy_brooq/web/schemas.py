@@ -21,9 +21,8 @@ from sqlalchemy_brooq.config.fields import MAX_INTEGER, parse_rate
 from sqlalchemy_brooq.db.sql.jobs import Order, Waiting
 from sqlalchemy_brooq.models import UNSTORABLE_CHARACTER
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH
-from sqlalchemy_brooq.models.validation import MAX_NAME_LENGTH
 from sqlalchemy_brooq.producer.replays import ReplayMode
-from sqlalchemy_brooq.states import JobState
+from sqlalchemy_brooq.states import MAX_NAME_LENGTH, JobState
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_bounded_duration
 
 _ModelT = TypeVar("_ModelT", bound=BaseModel)

@@ -40,6 +40,7 @@ def make_backlog(
         pytest.param({"enqueued": [700, 700, 0]}, None, 20, id="burst in two minutes"),
         pytest.param({"enqueued": [1_000]}, None, 20, id="during a burst"),
         pytest.param({"enqueued": [5_000, 5_000, 2_500]}, None, 20, id="scheduled for later"),
+        pytest.param({"enqueued": [1_200, 0], "done": [5, 30]}, None, 20, id="burst late in a minute"),
         pytest.param({"canceled": [5_000, 0]}, ("shrinking", 60), 20, id="bulk cancel"),
         pytest.param({"done": [9_000, *DONE]}, ("shrinking", 60), 20, id="throttled"),
         pytest.param({"done": [60, 60, 0, 0]}, None, 0, id="stopped"),

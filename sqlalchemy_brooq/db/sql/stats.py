@@ -212,9 +212,9 @@ def recently_dead(topics: Collection[str], period: timedelta, limit: int) -> Any
 
 
 def failure_groups(
-    topics: Collection[str], dead_ids: Sequence[UUID], max_jobs: int, limit: int, *, by_message: bool
+    topics: Collection[str], dead_jobs: Sequence[Any], max_jobs: int, limit: int, *, by_message: bool
 ) -> AnySelect:
-    """Group up to *max_jobs* failed jobs, and the jobs *dead_ids*, by topic and `error_group`.
+    """Group up to *max_jobs* failed jobs, and the *dead_jobs* from `recently_dead`, by topic and `error_group`.
 
     The columns are (topic, error_type, failed, dead, replayed, error_group, sample, latest, as_of, first, last). The
     last two are the group's first and last error in sort order, whose common prefix is that of all its errors.
@@ -223,8 +223,9 @@ def failure_groups(
     """
     jobs = select(*JOB.c["topic", "state", "updated_at", "last_error"], error_type().label("error_type"))
     failed = jobs.add_columns(false().label("is_replayed")).where(in_states({JobState.FAILED}), *match_topics(topics))
-    died = jobs.add_columns(has_replay()).where(match_ids(dead_ids))
-    both = union_all(failed.limit(max_jobs), died).subquery()
+    still_open = jobs.add_columns(false()).where(match_ids([job.id for job in dead_jobs if not job.is_replayed]))
+    repaired = jobs.add_columns(true()).where(match_ids([job.id for job in dead_jobs if job.is_replayed]))
+    both = union_all(failed.limit(max_jobs), still_open, repaired).subquery()
     key = error_group(both.c.last_error) if by_message else both.c.error_type
     line = func.left(func.split_part(both.c.last_error, "\n", 1), MAX_SAMPLE_LENGTH).collate("C")
     job = select(both, key.label("key"), line.label("line")).where(both.c.error_type != "").subquery().c
