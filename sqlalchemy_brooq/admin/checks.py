@@ -406,7 +406,7 @@ def _check_topics(connection: Connection, handled: frozenset[str] | None) -> Ite
     if not rows:
         yield _ok(f"all waiting jobs have a handler ({pluralize(len(handled), 'topic')} registered)")
     rows.sort(key=lambda row: (-row.ready, row.topic))
-    for topic, ready, scheduled, blocked, _ in rows[:MAX_LISTED_TOPICS]:
+    for topic, ready, scheduled, blocked, *_ in rows[:MAX_LISTED_TOPICS]:
         counts = f"{ready:,} ready, {scheduled:,} scheduled" + (f", {blocked:,} blocked" if blocked else "")
         text = f"the topic {_format_topic(topic)} has no handler ({counts})"
         fix = 'see "Change waiting jobs" in the SQL reference'

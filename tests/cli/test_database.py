@@ -83,7 +83,10 @@ def test_unknown_revision(server_url: URL, arguments: tuple[str, ...]) -> None:
     result = migrate(*arguments, url=server_url)
 
     assert result.code == 2
-    assert result.error == f"unknown revision 'brooq9999': expected head, brooq0001, brooq0002, {REVISION} or base"
+    assert (
+        result.error
+        == f"unknown revision 'brooq9999': expected head, brooq0001, brooq0002, brooq0003, {REVISION} or base"
+    )
 
 
 @pytest.mark.parametrize("options", [("--stamp",), ("--schema", "queue")])

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("pool_app")
 
 
 def test_stuck_handler_retires_its_process(engine: Engine) -> None:
-    with start(engine, "--shutdown-grace=0s", QUEUE_WATCHDOG_GRACE="100ms") as worker:
+    with start(engine, "--shutdown-grace=0s", QUEUE_WATCHDOG_GRACE="100ms", QUEUE_ATTEMPT_TIMEOUT="4m") as worker:
         neighbour, pid = start_waiting(engine, "neighbour")
         (stuck,) = add_jobs(engine, Job("overrun"))
         eventually(lambda: "takes no more jobs" in worker.err)
