@@ -62,6 +62,15 @@ async def stubborn(blocks):
             await asyncio.sleep(600)
     time.sleep(600)
 
+@queue.task(attempt_timeout="1s", max_execution_timeout="1s", backoff=["1ms"])
+async def delegate(as_step):
+    claim = brooq.current_claim()
+    def block():
+        time.sleep(600)
+    if claim.attempt == 1:
+        await (claim.astep("block", block) if as_step else asyncio.to_thread(block))
+    return os.getpid()
+
 @queue.task
 def two_steps():
     claim = brooq.current_claim()

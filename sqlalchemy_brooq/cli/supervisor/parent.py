@@ -87,6 +87,7 @@ class Supervisor:
         # Rolling restart: the replicas that are left, and the new process that is starting.
         self._restart_queue: deque[Replica] = deque()
         self._replacement: WorkerProcess | None = None
+        self._restarted_at = -math.inf
 
         self._started = False  # at least one worker has been ready
         self._slots: dict[int, int] = {}  # the number of slots by index, for each replica that has been ready
@@ -179,14 +180,23 @@ class Supervisor:
                 return
             processes = pluralize(len(self._processes), "process")
             log.info("stopping %s%s", processes, " immediately" if force else "")
+            self._end_waits()
             self._stop_all(force=force)
             self._signaled_at = now
         elif signum == signal.SIGHUP and not self._stopping:
+            self._end_waits()
             self._begin_rolling_restart()
         elif signum in (signal.SIGUSR1, signal.SIGUSR2):
             for process in self._processes.values():
                 if process.state is not State.LOADING:  # the application has installed its handlers
                     process.send_signal(signum)
+
+    def _end_waits(self) -> None:
+        """Keep the processes that an earlier SIGHUP has stopped from waiting beyond their grace period."""
+        if time.monotonic() >= self._restarted_at + SIGNAL_REPEAT_WINDOW:
+            for process in self._processes.values():
+                if process.state is State.STOPPING:
+                    process.stop_within_grace()
 
     def _stop_all(self, *, force: bool = False) -> None:
         self._stopping = True
@@ -213,6 +223,7 @@ class Supervisor:
     def _begin_rolling_restart(self) -> None:
         log.info("rolling restart of %d processes", len(self._replicas))
         self._restart_queue = deque(self._replicas)
+        self._restarted_at = time.monotonic()
         if self._replacement is not None:
             self._replacement.stop()  # it has loaded the previous code, and may be hung
 

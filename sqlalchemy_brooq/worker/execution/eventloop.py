@@ -6,7 +6,8 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from sqlalchemy_brooq.util.log import log
@@ -16,6 +17,9 @@ T = TypeVar("T")
 
 _CANCEL_TIMEOUT: Final = 1.0
 """Seconds to wait for canceled tasks when the loop closes."""
+
+delegated_threads: Final = contextvars.ContextVar[set[int]]("brooq_delegated_threads")
+"""The `Attempt.delegated_threads` of the running async handler."""
 
 
 class HandlerLoop:
@@ -45,6 +49,7 @@ class HandlerLoop:
         """Start a private loop, unless the application has provided one."""
         if self.loop is None:
             loop = new_event_loop()
+            loop.set_default_executor(_TrackingExecutor(thread_name_prefix="asyncio"))
             thread = threading.Thread(target=self._run, args=[loop], name="brooq-loop", daemon=True)
             try:
                 thread.start()
@@ -109,6 +114,27 @@ class HandlerTask(asyncio.Task[None]):
         if not self.get_loop().is_running():
             self._on_loop_shutdown()
         return super().cancel(msg)
+
+
+class _TrackingExecutor(ThreadPoolExecutor):
+    """Runs the calls of ``asyncio.to_thread``, and records which handler each thread works for."""
+
+    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        return super().submit(track_thread(partial(function, *args, **kwargs)))
+
+
+def track_thread(function: Callable[[], T]) -> Callable[[], T]:
+    """Wrap *function*, so that its thread is among the current handler's `delegated_threads` while it runs."""
+    threads = delegated_threads.get(set())
+
+    def call() -> T:
+        threads.add(threading.get_ident())
+        try:
+            return function()
+        finally:
+            threads.discard(threading.get_ident())
+
+    return call
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

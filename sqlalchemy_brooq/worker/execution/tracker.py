@@ -59,6 +59,7 @@ class AttemptTracker:
         self.is_stopping = False
         """Whether the worker's grace period has begun."""
         self.retirement = retirement
+        self.is_supervised = retirement is not None and retirement.is_supervised
         self._resolver = resolver
         self._limited = limited
         self._lock = threading.Lock()

@@ -95,7 +95,7 @@ class Presence(Service):
 
     def _list_hung(self) -> dict[str, list[dict[str, Any]]]:
         hung: dict[str, list[dict[str, Any]]] = {}
-        for claim in (attempt.claim for attempt in self._running() if attempt.hung or attempt.is_stuck):
+        for claim in (attempt.claim for attempt in self._running() if attempt.has_hung_slot):
             entry = {"job_id": str(claim.id), "claimed_at": claim.claimed_at.timestamp()}
             hung.setdefault(claim.topic, []).append(entry)
         return hung

@@ -66,7 +66,6 @@ class Watchdog(Service):
         super().__init__()
         self._check_leases = check_leases
         self._check_leases_at = 0.0
-        self._is_supervised = tracker.retirement is not None and tracker.retirement.is_supervised
         self._tracker = tracker
         self._executor = executor
         self._connections = connections
@@ -121,7 +120,7 @@ class Watchdog(Service):
         if (remaining := options.max_execution_timeout.total_seconds() - elapsed) > 0:
             return remaining
         ignored_for = -remaining if attempt.interrupted_at is None else time.monotonic() - attempt.interrupted_at
-        if self._is_supervised and ignored_for < REACTION_TIME:
+        if self._tracker.is_supervised and ignored_for < REACTION_TIME:
             return self.period
         self._give_up(attempt)
         return self.period
@@ -130,7 +129,7 @@ class Watchdog(Service):
         """Fail an attempt that has exceeded its ``max_execution_timeout``, and have its process replaced."""
         limit = format_duration(attempt.handler.options.max_execution_timeout)
         cause = MaxExecutionExceeded(f"the attempt exceeded its max_execution_timeout of {limit}")
-        if self._is_supervised:
+        if self._tracker.is_supervised:
             self._tracker.mark_stuck(attempt, str(cause))
         if attempt.stage is not Stage.RUNNING:
             return
@@ -169,7 +168,7 @@ class Watchdog(Service):
         # then run until its max_execution_timeout.
         is_lost = attempt.is_abandoned and attempt.stage is Stage.FINISHED and attempt.outcome is None
         was_canceled = is_lost and attempt.interrupted_at < attempt.lease_end
-        if self._is_supervised and attempt.hung and was_canceled:
+        if self._tracker.is_supervised and attempt.hung and was_canceled:
             self._tracker.mark_stuck(attempt, "the handler ignores the cancellation of its job")
 
 

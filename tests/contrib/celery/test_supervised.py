@@ -104,6 +104,22 @@ def test_log_says_which_abandoned_task_will_run_again(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("second", [signal.SIGHUP, signal.SIGTERM])
+def test_second_signal_ends_the_wait_after_sighup(app: Any, tmp_path: Path, supervise: Supervise, second: int) -> None:
+    app.send_task("await", ["never"])
+    supervisor = supervise()
+    eventually(lambda: calls(tmp_path))
+    supervisor.announcement()
+    supervisor.process.send_signal(signal.SIGHUP)
+    eventually(lambda: "waiting for Celery tasks" in supervisor.err)
+    time.sleep(SIGNAL_REPEAT_WINDOW)
+
+    supervisor.process.send_signal(second)
+
+    eventually(lambda: "was abandoned" in supervisor.err)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("after_sighup", [False, True])
 def test_stop_to_make_room_does_not_wait(app: Any, tmp_path: Path, supervise: Supervise, after_sighup: bool) -> None:
     app.send_task("await", ["never"])

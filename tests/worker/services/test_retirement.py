@@ -59,14 +59,30 @@ def test_failure_is_written_when_the_stuck_call_returns(engine: Engine) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize(("blocks", "line"), [(False, "await asyncio.sleep(600)"), (True, "time.sleep(600)")])
 def test_stuck_last_attempt_is_dead_at_once_with_its_stack(engine: Engine, blocks: bool, line: str) -> None:
-    with start(engine):
+    with start(engine) as worker:
         neighbour, _ = start_waiting(engine, "neighbour")
         (stuck,) = add_jobs(engine, Job("stubborn", {"blocks": blocks}))
 
         errors = str(wait_for(engine, stuck, "dead")["errors"])
         assert line in errors
         assert "runner.py" not in errors
+        assert health(worker)[1]["hung"] == 1  # although watchdog_grace has not passed
         assert states(engine, [neighbour]) == ["processing"]
+
+
+@pytest.mark.parametrize("as_step", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_async_task_is_stuck_if_its_thread_is(engine: Engine, as_step: bool) -> None:
+    with start(engine) as worker:
+        pid = serving_pid(engine)
+        (stuck,) = add_jobs(engine, Job("delegate", {"as_step": as_step}))
+
+        retried = wait_for(engine, stuck, "done")
+        assert retried["result"] != pid
+        assert (retried["attempts"], retried["requeues"]) == (2, 0)
+        assert "time.sleep(600)" in str(retried["errors"])
+        warning = worker.err.partition("stuck: ")[0]
+        assert warning.index("in delegate") < warning.index("in block")
+        eventually(lambda: not is_alive(pid))
 
 
 @pytest.mark.extended
