@@ -75,7 +75,7 @@ groups:
           severity: warning
         annotations:
           summary: 'Leases of {{ $labels.topic }} jobs have expired.'
-          description: A worker was killed, ran out of memory, or lost the database. The jobs run again.
+          description: A worker was killed, ran out of memory, or lost the database. Its jobs were requeued.
 
       - alert: BrooqHandlersHang
         expr: sum by (topic) (increase(brooq_hung_workers_total[15m])) > 0
