@@ -18,13 +18,15 @@ from typing import Any, Final
 import pytest
 from sqlalchemy import Column, Engine, Integer, MetaData, Table, create_engine, select, text
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Claim, Job, testing
 from sqlalchemy_brooq.admin.checks import Level
 from sqlalchemy_brooq.db.errors import is_row_rejected
 from sqlalchemy_brooq.db.sql import holds as holds_sql
+from sqlalchemy_brooq.db.sql import jobs as jobs_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.migrations.online import SMALL_TABLE_ROWS
 from tests.support.catalogs import run_sql
@@ -205,6 +207,21 @@ def test_steps_errors_and_results(engine: Engine, queue: brooq.Queue) -> None:
     row = job_row(engine, ids[-1])
     assert (row["payload"], [entry["error"] for entry in row["errors"]]) == ({}, ["ValueError: again"])
     assert count_by_state(engine) == {"done": REPEATS, "pending": REPEATS}
+
+
+def test_uncommitted_write_is_reported(engine: Engine, queue: brooq.Queue, caplog: pytest.LogCaptureFixture) -> None:
+    create_probe_table(engine)
+    session = scoped_session(sessionmaker(engine))
+    queue.register("only.reads", lambda _: session.scalar(text("SELECT count(*) FROM probe")))
+    queue.register("forgets", lambda _: session.scalar(text("INSERT INTO probe (n) VALUES (1) RETURNING n")))
+    add_jobs(engine, Job("only.reads"), Job("forgets"))
+
+    with queue:
+        eventually(all_settled(engine))
+
+    assert (count_by_state(engine), count_rows(engine)) == ({"done": 2}, 0)
+    assert "forgets" in caplog.text
+    assert "only.reads" not in caplog.text
 
 
 def test_messages(engine: Engine, queue: brooq.Queue, session: Session) -> None:
@@ -430,6 +447,36 @@ def test_commands_and_dashboard(engine: Engine, tmp_path: Path) -> None:
         assert result.code == 0, result.err
 
     assert count_by_state(engine) == {"done": 4, "dead": 1, "canceled": 2}
+
+
+def test_incident_is_shown(engine: Engine, session: Session) -> None:
+    (crashing,) = insert_jobs(engine, "pending", requeues="7", concurrency_key="'tenant-1'")
+    replayed, still_open = insert_jobs(engine, "dead", count=2)
+    brooq.replay(session, replayed)
+    session.commit()
+    client = ApiClient(engine)
+
+    assert str(crashing) in client.get_page("/")
+    assert "tenant-1" in client.get_page("/topic?name=t")
+    assert client.list_ids("concurrency_key=tenant-1") == [str(crashing)]
+    assert client.list_ids("state=dead&hide_replayed=true") == [str(still_open)]
+    assert client.post(f"jobs/{crashing}/send", {"name": "m", "value": 1}) == {"job_id": str(crashing)}
+    assert invoke("send", str(crashing), "other", url=engine.url).code == 0
+    # The dashboard needs these statements only for large tables and for bulk actions.
+    assert session.execute(stats_sql.latest_dead(10)).one().dead == 1
+    assert session.execute(stats_sql.ready_keys("t", 1, fraction=0.999999)).one().key == "tenant-1"
+    assert session.execute(jobs_sql.replay_choices([], 10)).one()[:2] == (True, False)
+
+
+def test_hung_slot_is_listed(engine: Engine, make_queue: MakeQueue) -> None:
+    queue, finish = make_queue(engine, attempt_timeout="100ms", watchdog_grace="100ms"), threading.Event()
+    queue.register("hangs", lambda _: finish.wait(WAIT_TIMEOUT))
+    add_jobs(engine, Job("hangs"))
+
+    with queue:
+        eventually(lambda: fetch(engine, "SELECT hung FROM brooq_worker WHERE hung ? 'hangs'"))
+        assert "hung" in ApiClient(engine).get_page("/workers").lower()
+        finish.set()
 
 
 @pytest.mark.parametrize("mode", ["block_writes", "auto"])

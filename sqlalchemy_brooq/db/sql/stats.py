@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
 
-from sqlalchemy import case, cast, false, func, literal_column, null, select, true, union_all
+from sqlalchemy import bindparam, case, cast, false, func, literal_column, null, select, true, union_all
 from sqlalchemy.dialects.postgresql import ARRAY, aggregate_order_by
 from sqlalchemy.sql.expression import ColumnElement, CompoundSelect
 from sqlalchemy.sql.visitors import replacement_traverse
@@ -248,7 +248,8 @@ def failure_groups(
 
 def sampled(statement: AnySelect, fraction: float) -> Any:
     """Return *statement*, changed to read only a random *fraction* of the pages of ``job``."""
-    sample = JOB.tablesample(func.system(100 * fraction))
+    percent = bindparam(None, 100.0 * fraction, literal_execute=True)  # Citus does not pass on a parameter here
+    sample = JOB.tablesample(func.system(percent))
     replacements: dict[Any, Any] = dict(zip(JOB.c, sample.c, strict=True))
     return replacement_traverse(statement, {}, lambda element, **_: replacements.get(element))
 
