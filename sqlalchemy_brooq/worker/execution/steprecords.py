@@ -118,7 +118,7 @@ class StepRecords:
         row = self._save(self._store.execute, statement, step=name, step_kind=kind.value, json=value, **marks)
         self.now = row.now
         self.unhandled.difference_update(handled)
-        self.attempt.progressed_at = time.monotonic()
+        self.attempt.restart_timeouts()
         claim_state(self._claim).has_progressed = True
         return str(row.data)
 

@@ -98,7 +98,7 @@ class Watchdog(Service):
             if attempt.awaits_database:  # the attempt is settling in its own transaction
                 attempt.abort_if_stalled(self._lease)
             else:
-                elapsed = now - max(attempt.started_at, attempt.progressed_at)
+                elapsed = now - max(attempt.started_at, attempt.timeouts_restart_at)
                 delay = min(delay, self._check_timeouts(attempt, elapsed))
                 self._check_transaction(attempt, now)
                 self._check_hung(attempt, now)

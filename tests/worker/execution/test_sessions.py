@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -346,11 +347,17 @@ def test_middleware_shares_the_session(
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("topics", ["*", "other"], ids=["middleware", "alone"])
 def test_objects_of_an_earlier_job_are_not_outdated(
-    engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run
+    engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, topics: str
 ) -> None:
     db.configure(expire_on_commit=False)
     cache = []
+
+    @scoped_queue.middleware(topics=topics)
+    def set_tenant(claim: brooq.Claim) -> Iterator[None]:
+        db.execute(text("SET LOCAL app.tenant = 'acme'"))
+        yield
 
     @scoped_queue.task(transactional=True)
     def task(session: Session) -> None:
@@ -379,6 +386,74 @@ def test_rollback_is_retried_but_commit_is_not(engine: Engine, scoped_queue: bro
 
     assert run(scoped_queue, *jobs) == ["done 2", "dead 1"] * 3
     assert labels(engine) == endings
+
+
+@pytest.mark.extended
+def test_middleware_does_not_commit_what_a_task_wrote_after_remove(
+    engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run
+) -> None:
+    @scoped_queue.middleware
+    def audit(claim: brooq.Claim) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            write(db, "audit")
+            db.commit()
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        if brooq.current_claim().attempt == 1:
+            db.remove()
+        write(db, "credit")
+
+    assert run(scoped_queue, task.job()) == ["done 2"]
+    assert labels(engine) == ["audit", "audit", "credit"]
+
+
+@pytest.mark.extended
+def test_async_middleware_does_not_commit_what_a_task_wrote_after_remove(
+    engine: Engine, make_queue: MakeQueue, run: Run
+) -> None:
+    bind = connect(engine.url, "asyncpg", poolclass=NullPool)
+    db = async_scoped_session(async_sessionmaker(bind), asyncio.current_task)
+    queue = make_queue(bind, options={"session_factory": db})
+
+    @queue.middleware
+    async def audit(claim: brooq.Claim) -> AsyncIterator[None]:
+        await db.get(Entry, 1)
+        try:
+            yield
+        finally:
+            await db.commit()
+
+    @queue.task(transactional=True)
+    async def task(session: AsyncSession) -> None:
+        if brooq.current_claim().attempt == 1:
+            await db.remove()
+        db.add(Entry(label="credit"))
+
+    assert run(queue, task.job()) == ["done 2"]
+    assert labels(engine) == ["credit"]
+
+
+def test_concurrent_jobs_never_share_a_transaction(engine: Engine, make_queue: MakeQueue) -> None:
+    db = scoped_session(sessionmaker(engine), ContextVar("request_id", default=None).get)
+    queue = make_queue(engine, workers=2, options={"session_factory": db})
+    second = queue.task("second", transactional=True, max_attempts=1)(lambda session: None).job()
+
+    @queue.task(transactional=True)
+    def first(session: Session) -> None:
+        write(db, "credit")
+        if brooq.current_claim().attempt == 1:
+            add_jobs(engine, second)
+            eventually(lambda: job_row(engine, second.id)["state"] in {"done", "dead"})
+
+    with queue:
+        add_jobs(engine, first.job())
+        eventually(all_settled(engine))
+
+    assert labels(engine) == ["credit"]
+    assert "scopefunc" in job_row(engine, second.id)["last_error"]
 
 
 def test_begin_and_callbacks_get_a_new_session(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
