@@ -121,6 +121,9 @@ def send_command(job_id: UUID, name: str, text: str, url: str | None, schema: st
     """
     try:
         value = parse_value(sys.stdin.read() if text == "-" else text)
+    except PayloadError as error:
+        raise UsageError(f"""{error}; in a shell, add single quotes, as in '"yes"\'""") from None
+    try:
         with connect(url, schema) as transactions:
             delivery = send_message(transactions, job_id, name, value, timeout=timedelta(0))
     except InvalidJob as error:

@@ -18,7 +18,14 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from sqlalchemy_brooq import migrations
 from sqlalchemy_brooq.admin.checks import Finding, Level, run_checks
-from sqlalchemy_brooq.cli.errors import EXIT_FAILURE, CommandError, UsageError, adapt_commands, first_line
+from sqlalchemy_brooq.cli.errors import (
+    EXIT_FAILURE,
+    CommandError,
+    UsageError,
+    adapt_commands,
+    first_line,
+    is_under_flask,
+)
 from sqlalchemy_brooq.cli.options import (
     app_dir_option,
     database_engine,
@@ -83,7 +90,10 @@ def init_command(config: Path | None) -> None:
         )
     status = "added a revision" if added else "nothing to do: the project already has the revision"
     option = "" if str(config) in {"alembic.ini", "pyproject.toml"} else f" -c {config}"
-    click.echo(f"{status}; apply it with `alembic{option} upgrade head` or `flask db upgrade`")
+    commands = [f"`alembic{option} upgrade head`", "`flask db upgrade`"]
+    if is_under_flask():
+        commands.reverse()  # alembic's own command cannot read a Flask-Migrate project
+    click.echo(f"{status}; apply it with {' or '.join(commands)}")
 
 
 @click.command("migrate", short_help="Create or upgrade the job table.")

@@ -88,13 +88,18 @@ def requires_extra(name: str) -> Iterator[None]:
         raise CommandError(f"missing dependency of the {name} extra ({reason}): {install_command(name)}") from None
 
 
+def is_under_flask() -> bool:
+    """Return whether the current command was started as ``flask brooq``."""
+    context = click.get_current_context(silent=True)
+    return context is not None and context.find_root().info_name == "flask brooq"
+
+
 def adapt_commands(advice: str) -> str:
     """Under ``flask brooq``, replace the commands that *advice* suggests with their Flask equivalents.
 
     For example, ``alembic upgrade head`` becomes ``flask db upgrade``.
     """
-    context = click.get_current_context(silent=True)
-    if context is None or context.find_root().info_name != "flask brooq":
+    if not is_under_flask():
         return advice
     return advice.replace("`brooq-worker ", "`flask brooq ").replace("`alembic upgrade head`", "`flask db upgrade`")
 

@@ -61,7 +61,8 @@ def _parse_id(text: str) -> UUID:
     try:
         return UUID(text.strip())  # psql pads its output
     except ValueError:
-        raise ValueError(f"a job ID must be a UUID, got {short_repr(text)}") from None
+        hint = "" if match_id(text.strip()) is None else f"; `brooq-worker show {text.strip()}` prints the full ID"
+        raise ValueError(f"a job ID must be a UUID, got {short_repr(text)}{hint}") from None
 
 
 def _parse_full_or_short_id(text: str) -> str:

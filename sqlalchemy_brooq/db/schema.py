@@ -43,7 +43,7 @@ FOREIGN_TABLE_ADVICE: Final = (
     'queue`, call brooq.set_schema("queue") in your application, then set brooq_schema = queue and run '
     "`alembic upgrade head`, or run `brooq-worker migrate` with `--schema queue`"
 )
-_TENANT_ADVICE: Final = "; if the workers use a table in another schema, call brooq.set_schema() instead"
+_TENANT_ADVICE: Final = "; if the workers use a table in another schema, call brooq.set_schema() or pass --schema"
 """Migrating the schema of a tenant would also end the error, but no worker would read that table."""
 
 Part = tuple[str, str]

@@ -82,6 +82,11 @@ def test_refusal_says_why(engine: Engine, api: ApiClient, state: str, timed_out:
     assert NAME not in page.text
 
 
+def test_command_explains_quotes_and_short_ids(engine: Engine) -> None:
+    assert """'"yes"'""" in invoke("send", str(uuid4()), NAME, "yes", url=engine.url).err
+    assert "`brooq-worker show 85c25ba9`" in invoke("send", "85c25ba9", NAME, url=engine.url).err
+
+
 def test_invalid_value_is_shown_again(engine: Engine, api: ApiClient) -> None:
     job_id = insert_receiver(engine)
 

@@ -71,7 +71,7 @@ def test_init_with_a_revision_that_needs_the_app(tmp_path: Path, monkeypatch: py
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     result = create_app(brooq.Queue(), "sqlite://").test_cli_runner().invoke(args="brooq init")
-    assert "added a revision" in result.output
+    assert "added a revision; apply it with `flask db upgrade`" in result.output
 
 
 def test_app_starts_on_sqlite() -> None:

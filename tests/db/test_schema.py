@@ -261,7 +261,7 @@ def assert_one_line(error: SchemaMismatch, *words: str) -> None:
 def test_missing_table_of_a_tenant_suggests_set_schema(engine: Engine) -> None:
     tenant = engine.execution_options(schema_translate_map={None: "acme"})
 
-    with pytest.raises(brooq.SchemaMismatch, match="set_schema"):
+    with pytest.raises(brooq.SchemaMismatch, match=r"set_schema\(\) or pass --schema"):
         brooq.Queue(tenant).enqueue(brooq.Job("t"))
     with tenant.connect() as connection, pytest.raises(brooq.SchemaMismatch, match="set_schema"):
         check_schema(connection)
