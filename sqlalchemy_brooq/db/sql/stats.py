@@ -248,7 +248,8 @@ def failure_groups(
 
 def sampled(statement: AnySelect, fraction: float) -> Any:
     """Return *statement*, changed to read only a random *fraction* of the pages of ``job``."""
-    percent = bindparam(None, 100.0 * fraction, literal_execute=True)  # Citus does not pass on a parameter here
+    # A literal, because Citus does not pass on a parameter in TABLESAMPLE.
+    percent: ColumnElement[float] = bindparam(None, 100.0 * fraction, literal_execute=True)
     sample = JOB.tablesample(func.system(percent))
     replacements: dict[Any, Any] = dict(zip(JOB.c, sample.c, strict=True))
     return replacement_traverse(statement, {}, lambda element, **_: replacements.get(element))
