@@ -89,10 +89,17 @@ class ClaimPlanner:
         limited: The topics with limits, and when to claim them.
         prefetch: Decides how many jobs may wait for a slot.
         poll_interval: Seconds between searches while idle.
+        follows_crash: Begin with a random topic. In a crash loop, only the oldest backlog would ever get its turn.
     """
 
     def __init__(
-        self, topics: Collection[str], limited: LimitedTopics, prefetch: Prefetch, poll_interval: float
+        self,
+        topics: Collection[str],
+        limited: LimitedTopics,
+        prefetch: Prefetch,
+        poll_interval: float,
+        *,
+        follows_crash: bool = False,
     ) -> None:
         self.poll_interval = poll_interval
         self._topics = frozenset(topics)
@@ -100,6 +107,7 @@ class ClaimPlanner:
         self._prefetch = prefetch
         self._searches = SearchSchedule(poll_interval)
         self._round_robin = RoundRobin()
+        self._must_shuffle = follows_crash
         self._condition = threading.Condition()
         self._is_stopped = not topics
         self.claim_in_progress = False
@@ -311,6 +319,9 @@ class ClaimPlanner:
         limited = {backlog.topic for backlog in result.backlogs if backlog.topic in self._limited}
         self._limited.update(limited, complete=is_full_search)
         self._round_robin.update(result.backlogs, complete=is_full_search)
+        if self._must_shuffle:
+            self._must_shuffle = False
+            self._round_robin.shuffle()
         # Count no miss for a limited or paused topic, because no other worker has taken its job.
         if search.notified and limited.union(result.paused).isdisjoint(search.notified):
             self._searches.count_miss(now)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from itertools import groupby
@@ -45,6 +46,10 @@ class RoundRobin:
             self._cursors = {backlog: found[backlog] for backlog in self._cursors if backlog in found}
         for backlog in sorted(found, key=found.__getitem__):
             self._cursors[backlog] = min(found[backlog], self._cursors.get(backlog, found[backlog]))
+
+    def shuffle(self) -> None:
+        """Serve the backlogs of each priority in a random order."""
+        self._cursors = dict(random.sample(list(self._cursors.items()), len(self._cursors)))
 
     def backlogs(self, excluded: Container[str] = ()) -> list[Backlog]:
         """Return the backlogs in the order in which to serve them, without those of the *excluded* topics."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Collection, Mapping
+from contextlib import nullcontext
 from datetime import timedelta
 from typing import Final
 
@@ -15,12 +17,14 @@ from sqlalchemy_brooq.states import JobState
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler, Stage, lock_order
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
-from sqlalchemy_brooq.worker.service import ChunkSize, Service
+from sqlalchemy_brooq.worker.service import AppContext, ChunkSize, Service
 from sqlalchemy_brooq.worker.store import JobStore, ReapedJob
 
 RENEWALS_PER_LEASE: Final = 3
 LOCKED_RENEWALS_PER_LEASE: Final = 12
 """Renewals are more frequent while another transaction has locked one of the rows."""
+FIRST_REAP_TIMEOUT: Final = 1.0
+"""Seconds by which the reaper may delay the start of a worker that follows a crash."""
 REAP_CHUNK_SIZE: Final = 1_000
 """The maximum number of jobs per statement, so that locks are held only briefly."""
 REAP_DELAY_AFTER_OUTAGE: Final = 1.5 * MAX_RECONNECT_DELAY
@@ -145,6 +149,13 @@ class Reaper(Service):
         self._max_requeues = {topic: limit for topic, limit in limits.items() if limit is not None}
         self._had_outage = False
         self._chunk_size = ChunkSize(REAP_CHUNK_SIZE)
+        self._has_reaped = threading.Event()
+
+    def start(self, queue_name: str | None = None, app_context: AppContext = nullcontext) -> None:
+        """Start the thread. After a crash, wait briefly for its jobs to be requeued: the next job may crash too."""
+        super().start(queue_name, app_context)
+        if self._exited_workers():
+            self._has_reaped.wait(FIRST_REAP_TIMEOUT)
 
     def run_once(self) -> float:
         """Process one chunk each of expired leases, expired jobs and ended holds. Continue at once if any was full."""
@@ -162,6 +173,7 @@ class Reaper(Service):
         for job in jobs:
             if self._on_left_behind and job.state is JobState.PENDING and job.requeues > ISOLATED_REQUEUES:
                 self._on_left_behind(job)
+        self._has_reaped.set()
         expired = self._store.cancel_expired(limit)
         for job in expired:
             self._reporter.canceled(job, JOB_EXPIRED.error)

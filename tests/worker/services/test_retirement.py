@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -129,6 +130,34 @@ def test_crash_says_where_and_is_counted(engine: Engine) -> None:
         assert metrics(worker)["brooq_process_restarts_total"] == 1
         eventually(lambda: "process_start_time_seconds" in metrics(worker))  # without a label
         assert health(worker)[1]["worker"] == job_row(engine, job_id)["locked_by"]
+
+
+@pytest.mark.extended
+def test_healthy_job_shares_only_the_first_of_many_crashes(engine: Engine) -> None:
+    *_, healthy = add_jobs(engine, *(Job("crash") for _ in range(6)), Job("mail.send", {"seconds": 0.3}))
+    with start(engine, "--lease=1h"):
+        row = eventually(lambda: ((row := job_row(engine, healthy))["state"] == "done" or row["requeues"] > 1) and row)
+
+    assert row["state"] == "done"
+
+
+@pytest.mark.extended
+def test_jobs_are_requeued_between_crashes(engine: Engine) -> None:
+    jobs = add_jobs(engine, *(Job("leave", {"code": 1}) for _ in range(4)))
+    with start(engine, "--lease=1h", "--workers=1"):
+        for crashed, following in pairwise(jobs):
+            wait_for(engine, following, "processing")
+            assert job_row(engine, crashed)["requeues"]
+
+
+@pytest.mark.extended
+def test_all_slots_are_used_soon_after_a_crash(engine: Engine) -> None:
+    add_jobs(engine, Job("segfault"))
+    with start(engine, "--shutdown-grace=0s", QUEUE_POLL_INTERVAL="1h") as worker:
+        eventually(lambda: "; restarting" in worker.err)
+        jobs = add_jobs(engine, Job("wait", {"name": "a"}), Job("wait", {"name": "b"}))
+
+        eventually(lambda: states(engine, jobs) == ["processing", "processing"])
 
 
 def test_workers_load_the_sitecustomize_of_the_command(engine: Engine, tmp_path: Path) -> None:
