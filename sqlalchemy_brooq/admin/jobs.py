@@ -211,6 +211,7 @@ class JobView:
     is_worker_gone: bool = False
     is_hung: bool = field(default=False, metadata=NOT_IN_JSON)
     """Whether its handler has ignored an interruption. In JSON, the list of workers says so."""
+    is_sleeping: bool = field(default=False, metadata=NOT_IN_JSON)
     is_between_batches: bool = False
     awaited_messages: list[str] = field(default_factory=list)
     created_at: datetime
@@ -262,8 +263,9 @@ class JobView:
 
     @property
     def is_delayed(self) -> bool:
-        """Whether the job waits for a time, and not for a worker, its parents or a message."""
-        return self.state in CLAIMABLE and not (self.is_ready or self.is_blocked or self.awaited_messages)
+        """Whether the job waits only for its scheduled time or a retry, so that an operator can make it ready."""
+        is_suspended = self.is_blocked or self.is_sleeping or self.awaited_messages
+        return self.state in CLAIMABLE and not (self.is_ready or is_suspended)
 
     @property
     def lease(self) -> Lease | None:

@@ -53,3 +53,12 @@ def test_actions_for_all_matches_depend_on_the_jobs(engine: Engine, api: ApiClie
     insert_jobs(engine, "dead")
 
     assert buttons(api, "/jobs") == {"cancel-matching", "retry-matching", "replay-matching"}
+
+
+def test_sleeping_jobs_cannot_be_run_now(engine: Engine, api: ApiClient) -> None:
+    insert_jobs(engine, "pending", available_at="now() + interval '2 h'")
+    with engine.begin() as connection:
+        sleeps = "SELECT id, 'nap', 'sleep', jsonb_build_object('sleep', 3600) FROM job"
+        connection.exec_driver_sql(f"INSERT INTO brooq_step (job_id, name, kind, data) {sleeps}")
+
+    assert buttons(api, "/jobs") == {"cancel-matching"}

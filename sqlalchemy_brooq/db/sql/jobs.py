@@ -204,7 +204,7 @@ def job_details(job_id: UUID, private: Collection[str], *, max_bytes: int | None
         _select_jobs(private, max_bytes=max_bytes)
         .add_columns(*JOB.c[*SHOWN_OPTIONS, "waits_for"], IS_CLEARED.label("payload_cleared"))
         .add_columns(clamp_nullable(JOB.c.expires_at).label("expires_at"), result_dropped())
-        .add_columns(is_sleeping().label("is_sleeping"), clamp_nullable(first_step).label("first_step_at"))
+        .add_columns(clamp_nullable(first_step).label("first_step_at"))
         .add_columns(*(JOB.c.meta[name].astext.label(name) for name in meta))
         .add_columns(*(cast(document, Text).label(name) for name, document in documents.items()))
         .add_columns(predecessors()[-1].astext.label("continues"), predecessors()[0].astext.label("original_id"))
@@ -421,6 +421,7 @@ def _select_jobs(private: Collection[str], *, max_bytes: int | None) -> AnySelec
         blocked().label("is_blocked"),
         case((match_waiting("message") & in_states(CLAIMABLE), cast(JOB.c.receiving, Text))).label("receiving"),
         and_(in_states([JobState.PENDING]), cursor.is_not(None)).label("is_between_batches"),
+        is_sleeping().label("is_sleeping"),
         replay.c.id.label("replay_id"),
         replay.c.state.label("replay_state"),
     ).outerjoin_from(JOB, replay, true())
