@@ -61,4 +61,4 @@ def test_sleeping_jobs_cannot_be_run_now(engine: Engine, api: ApiClient) -> None
         sleeps = "SELECT id, 'nap', 'sleep', jsonb_build_object('sleep', 3600) FROM job"
         connection.exec_driver_sql(f"INSERT INTO brooq_step (job_id, name, kind, data) {sleeps}")
 
-    assert buttons(api, "/jobs") == {"cancel-matching"}
+    assert buttons(api, "/jobs?state=pending") == {"cancel-matching"}
