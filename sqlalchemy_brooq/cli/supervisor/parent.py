@@ -334,7 +334,7 @@ class Supervisor:
                 self._stop_all()
                 return
             self._server.start()
-        process.channel.send("start", first=not self._started, exited=list(self._exited_workers))
+        process.channel.send("start", first=not self._started, exited=self._recently_exited())
 
     def _mark_ready(self, process: WorkerProcess) -> None:
         self._started = True
@@ -388,12 +388,16 @@ class Supervisor:
 
         The supervisor has no database connection. Workers that start later get the names in their ``start`` message.
         """
-        now = time.monotonic()
-        self._exited_workers = {name: end for name, end in self._exited_workers.items() if end > now}
-        self._exited_workers |= dict.fromkeys(process.worker_names, now + process.lease)
+        self._exited_workers |= dict.fromkeys(process.worker_names, time.monotonic() + process.lease)
         for other in self._processes.values():
             if other.lease:  # it has sent its settings; otherwise its "start" message will have the names
-                other.channel.send("exited", workers=list(self._exited_workers))
+                other.channel.send("exited", workers=self._recently_exited())
+
+    def _recently_exited(self) -> list[str]:
+        """Return the names of the dead workers whose leases may still hold, and forget the others."""
+        now = time.monotonic()
+        self._exited_workers = {name: end for name, end in self._exited_workers.items() if end > now}
+        return list(self._exited_workers)
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
         """Remove *process* from its replica, and decide by its last state what happens next."""
