@@ -99,7 +99,7 @@ def test_retiring_waits_for_jobs_but_not_for_databases(engine: Engine, tenant: E
     with RunningWorker("shop:down", "shop:rejected", "shop:both", "--max-jobs=2", cwd=tmp_path) as worker:
         eventually((tmp_path / str(nap)).exists)
         add_jobs(engine, *(Job("where", {}) for _ in range(3)))
-        eventually(lambda: "its process has to be replaced" in worker.err)
+        eventually(lambda: worker.err.count("its process retires") >= 2)
         assert "is stopping" not in worker.err
         (tmp_path / "woken").touch()
 
@@ -111,7 +111,7 @@ def test_retiring_waits_for_jobs_but_not_for_databases(engine: Engine, tenant: E
 def test_hard_limit_and_reload_restart_all_queues(tenant: Engine, tmp_path: Path) -> None:
     add_jobs(tenant, Job("hang"))
     with RunningWorker("shop:both", "--reload", cwd=tmp_path) as worker:
-        eventually(lambda: "killing the process" in worker.err and worker.err.count(" serves ") >= 4)
+        eventually(lambda: "its process retires" in worker.err and worker.err.count(" serves ") >= 4)
         with (tmp_path / "shop.py").open("a") as file:
             file.write("a.register('added', nap); b.register('added', nap)\n")
 

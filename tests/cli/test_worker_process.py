@@ -53,10 +53,10 @@ def test_worker_survives_broken_stdout_pipe(shop: Path, engine: Engine) -> None:
         assert "Broken" not in worker.err
 
 
-def test_worker_exits_when_all_slots_hang(shop: Path, engine: Engine) -> None:
+def test_unsupervised_worker_exits_when_all_slots_hang(shop: Path, engine: Engine) -> None:
     with RunningWorker(
         "shop:queue",
-        *("--workers", "1", "--shutdown-grace", "0"),
+        *("--processes", "0", "--workers", "1", "--shutdown-grace", "0"),
         cwd=shop,
         SHOP_URL=render_url(engine.url),
         QUEUE_WATCHDOG_GRACE="100ms",
