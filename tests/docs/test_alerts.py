@@ -55,7 +55,7 @@ FAULTS: Final[dict[str, dict[str, str]]] = {
     "BrooqMostAttemptsFail": {'brooq_settle_total{outcome="failed",topic="t"}': f"0+1x{MINUTES}"},
     "BrooqLeasesExpire": {'brooq_requeued_total{reason="lease_expired",topic="t"}': f"0+1x{MINUTES}"},
     "BrooqHandlersHang": {'brooq_hung_workers_total{topic="t"}': f"0+1x{MINUTES}"},
-    "BrooqProcessesCrash": {"brooq_process_restarts_total": f"0+1x{MINUTES}"},
+    "BrooqProcessesCrash": {"brooq_process_restarts_total{}": f"0+1x{MINUTES}"},
     "BrooqSlotsFull": {'brooq_worker_busy{topic="t"}': f"2+0x{MINUTES}"},
     "BrooqUnhealthy": {'brooq_http_requests_total{code="503",path="/healthz"}': f"0+1x{MINUTES}"},
 }
