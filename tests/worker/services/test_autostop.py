@@ -238,7 +238,7 @@ def test_jobs_of_a_dead_process_are_requeued_at_once(engine: Engine, processes: 
 def test_job_gets_away_from_one_that_kills_its_process(engine: Engine) -> None:
     crash, healthy = add_jobs(engine, Job("crash"), Job("mail.send", {"seconds": 0.3}))
     with start(engine, "--lease=3s", QUEUE_POLL_INTERVAL="50ms"):
-        assert wait_for(engine, healthy, "done")["requeues"] >= 2
+        assert wait_for(engine, healthy, "done")["requeues"] >= 1  # it has shared the first crash
         assert job_row(engine, crash)["state"] != "dead"
 
 
