@@ -227,21 +227,26 @@ class LimitsRequest(ReasonRequest):
     global_concurrency: _Concurrency | None = Field(None, description="How many jobs may run across all workers.")
 
 
+# The rules of the validators below, as JSON Schema for the OpenAPI document.
+_IDS_OR_FILTER: dict[str, Any] = {
+    "oneOf": [
+        {"required": ["ids"], "properties": {"filter": False, "dry_run": False, "expected": False}},
+        {
+            "required": ["filter", "dry_run"],
+            "properties": {"dry_run": {"const": True}, "ids": False, "expected": False},
+        },
+        {"required": ["filter", "expected"], "properties": {"dry_run": {"const": False}, "ids": False}},
+    ]
+}
+_ONE_REPLAY_MODE: dict[str, Any] = {
+    "anyOf": [{"properties": {"restart": {"const": False}}}, {"properties": {"retry_steps": {"const": False}}}]
+}
+
+
 class BulkRequest(RequestModel):
     """Selects jobs by ID or by filter. The matches of a filter must be counted with a dry run first."""
 
-    model_config = ConfigDict(
-        json_schema_extra={
-            "oneOf": [
-                {"required": ["ids"], "properties": {"filter": False, "dry_run": False, "expected": False}},
-                {
-                    "required": ["filter", "dry_run"],
-                    "properties": {"dry_run": {"const": True}, "ids": False, "expected": False},
-                },
-                {"required": ["filter", "expected"], "properties": {"dry_run": {"const": False}, "ids": False}},
-            ]
-        }
-    )
+    model_config = ConfigDict(json_schema_extra=_IDS_OR_FILTER)
 
     ids: list[UUID] = []
     filter: _JobFilter | None = None
@@ -268,6 +273,8 @@ class CancelRequest(BulkRequest, ReasonRequest):
 class ReplayJobRequest(ReasonRequest):
     """How to replay a job."""
 
+    model_config = ConfigDict(json_schema_extra=_ONE_REPLAY_MODE)
+
     restart: bool = Field(
         default=False, strict=True, description="Start over instead of continuing after the last step."
     )
@@ -290,6 +297,8 @@ class ReplayJobRequest(ReasonRequest):
 
 class ReplayRequest(BulkRequest, ReplayJobRequest):
     """The jobs to replay."""
+
+    model_config = ConfigDict(json_schema_extra=_IDS_OR_FILTER | _ONE_REPLAY_MODE)
 
     filter: ReplayFilter | None = None
 
