@@ -91,14 +91,20 @@ class LocalPostgres(EmbeddedPostgres):
 @contextmanager
 def frozen(server: LocalPostgres) -> Iterator[None]:
     """Freeze all processes of *server*."""
-    processes = [server.pid, *_child_pids(server.pid)]
-    for process in processes:
-        os.kill(process, signal.SIGSTOP)
+    postmaster = server.pid
+    os.kill(postmaster, signal.SIGSTOP)  # no new backends while they are being listed
+    backends = _child_pids(postmaster)
     try:
+        _signal_all(backends, signal.SIGSTOP)
         yield
     finally:
-        for process in processes:
-            os.kill(process, signal.SIGCONT)
+        _signal_all([*backends, postmaster], signal.SIGCONT)
+
+
+def _signal_all(pids: list[int], signum: signal.Signals) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):  # a backend may have been about to exit
+            os.kill(pid, signum)
 
 
 def _child_pids(pid: int) -> list[int]:
