@@ -100,6 +100,8 @@ def test_api_conforms_to_schema(engine: Engine, mode: str) -> None:
             response = case.call(headers=BEARER)
             if response.status_code == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 excluded.append(negative_data_rejection)  # it does not count 413 as a rejection
+            if [] in (case.query or {}).values():
+                excluded.append(negative_data_rejection)  # the invalid parameter is empty, so it is not sent
             case.validate_response(response, headers=BEARER, excluded_checks=excluded)
 
         check()
