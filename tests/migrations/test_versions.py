@@ -15,6 +15,7 @@ RELEASED: Final = {
     "brooq0001_job.py": "0d3df20a456cbaedbfc831cb4fce31f2d104655b67568af31886e334579d6bdf",
     "brooq0002_features.py": "1bb1087508cc3e76acf1fd4cde34417014bc27359d485eb5bf7f481883bd55e8",
     "0003/brooq0003_workflows.py": "4f0c98eb463e3e429b23cc96df0b1a37f7eb5079e06e1ea34502b39d85f1d1b8",
+    "0004/brooq0004_step_kinds.py": "3a48f6e0dce68d2520071fab33cd3a037c5f3106f453feb0c3fcaa09483fdda6",
 }
 
 
