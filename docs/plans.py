@@ -190,9 +190,8 @@ def run_explain(
         cursor.execute(f"PREPARE explained {_parenthesize(types)} AS {expanded.statement}")
         cursor.execute(f"EXPLAIN ({options}) EXECUTE explained {_parenthesize(['%s' for _ in names])}", values)
         output = [line for (line,) in cursor.fetchall()]
+        cursor.execute("DEALLOCATE explained")  # after the rollback, psycopg may already have deallocated it
         savepoint.rollback()
-    # Not by name: once psycopg has prepared statements of its own, it deallocates all of them after a rollback.
-    connection.exec_driver_sql("DEALLOCATE ALL")
     return output
 
 

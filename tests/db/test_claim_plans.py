@@ -14,7 +14,7 @@ from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.store import JobStore, claim_parameters, request_parameters
-from tests.support.plans import PLAN_CACHE_MODES, Plan, explain
+from tests.support.plans import PLAN_CACHE_MODES, Plan, array_lookup_pages, explain
 
 pytestmark = pytest.mark.extended
 
@@ -49,6 +49,11 @@ def explain_claim(connection: Connection, topics: list[str], mode: str, since: d
     ]
 
 
+def topic_lookup_pages(connection: Connection, topics: list[str]) -> int:
+    """Return the pages that an older server needs to look up the holds and the overrides of *topics*."""
+    return 2 * array_lookup_pages(connection, len(topics))
+
+
 class OpenTransaction(NamedTuple):
     connection: Connection
 
@@ -70,7 +75,7 @@ def assert_claim_is_cheap(connection: Connection, topics: list[str], *, rows: in
         for mode in PLAN_CACHE_MODES:
             search, claim = explain_claim(connection, topics, mode)
             assert claim.rows == rows
-            assert search.buffers < limit, (mode, analyzed)
+            assert search.buffers < limit + topic_lookup_pages(connection, topics), (mode, analyzed)
             assert claim.buffers < 20, (mode, analyzed)
             assert search.scans | claim.scans <= {"job_ready", "job_ready_topic"}, (mode, analyzed)
 
@@ -130,7 +135,9 @@ def test_worker_skips_dead_rows_under_snapshot(engine: Engine, analyzed: str) ->
         since = connection.scalar(text("SELECT now() - interval '30 s'"))
         renewal = claim_parameters("w", cast(Any, held))
         for mode in PLAN_CACHE_MODES:
-            assert [plan.buffers < 100 for plan in explain_claim(connection, MANY_TOPICS, mode, since)] == [True, True]
+            search, claim = explain_claim(connection, MANY_TOPICS, mode, since)
+            assert search.buffers < 100 + topic_lookup_pages(connection, MANY_TOPICS)
+            assert claim.buffers < 100
             full_search, claim = explain_claim(connection, MANY_TOPICS, mode)
             assert (full_search.buffers > 500, claim.rows, claim.buffers < 20) == (True, 1, True)
             assert explain(connection, leases_sql.still_owned(), renewal, mode).buffers < 200

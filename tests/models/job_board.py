@@ -11,6 +11,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
+import alembic
 import sqlalchemy as sa
 from alembic.autogenerate import render_python_code
 from alembic.operations.ops import CreateTableOp, UpgradeOps
@@ -88,6 +89,10 @@ def check_migrations() -> None:
     Base.metadata.create_all(engine)
     for targets in (Base.metadata, [brooq.metadata, Base.metadata]):
         for include_schemas in (False, True):
+            if alembic.__version__ in {"1.18.0", "1.18.1", "1.18.2"} and (
+                targets is Base.metadata or not include_schemas
+            ):
+                continue  # these versions fail on a foreign key to a table that they do not compare
             chain.options.update(target_metadata=targets, include_schemas=include_schemas)
             chain.check()
     for table in Base.metadata.sorted_tables:

@@ -111,12 +111,16 @@ class CeleryModel(TaskRules):
         def body(task: Any) -> None:
             calls.append(task.request.retries)
             self.started.add(job_id)
+            # The other worker runs in this thread, where Celery 5.3 would take its attempt for a direct call.
+            request = task.request_stack.pop()
             try:
                 self.expect(mark=[job_id])
                 if plan.during:
                     interfere(plan.during)
             except AssertionError as failure:  # Celery would only report it
                 failures.append(failure)
+            finally:
+                task.request_stack.push(request)
             end_task(task, plan.ending)
 
         def handler(claim: brooq.Claim, _: None) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
-from sqlalchemy import Connection, Executable
+from sqlalchemy import Connection, Engine, Executable
 
 from tests.support.scripts import import_script
 
@@ -37,6 +37,11 @@ def pages(plan: dict[str, Any], alias: str | None = None) -> int:
     """Return the shared pages read by a JSON plan, or only by its scans of *alias*."""
     nodes = [plan] if alias is None else [node for node in _nodes(plan) if node.get("Alias") == alias]
     return sum(node["Shared Hit Blocks"] + node["Shared Read Blocks"] for node in nodes)
+
+
+def array_lookup_pages(bind: Connection | Engine, values: int) -> int:
+    """Return the extra pages for ``= ANY`` with *values* before PostgreSQL 17, which descends the index for each."""
+    return 2 * values if (bind.dialect.server_version_info or ()) < (17,) else 0
 
 
 def explain(connection: Connection, statement: Executable, parameters: dict[str, Any], mode: str) -> Plan:

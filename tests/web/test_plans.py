@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
@@ -16,7 +17,7 @@ from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
 from sqlalchemy_brooq.web.backend import MAX_BULK_JOBS, Backend
 from tests.support.catalogs import run_sql
 from tests.support.incident import insert_child, insert_worker
-from tests.support.plans import job_scans, pages
+from tests.support.plans import array_lookup_pages, job_scans, pages
 from tests.support.rows import insert_jobs
 
 pytestmark = pytest.mark.extended
@@ -27,6 +28,7 @@ INDEXES: Final = {"job_pkey", *(str(index.name) for index in JOB.indexes)}
 MAX_PAGES: Final = 4_000
 """Buffer pages that a query may read. One day of jobs fills about 1,500, and the table 30,000."""
 PAGES_PER_LOOKUP: Final = 4
+UUID_PATTERN: Final = re.compile(r"[0-9a-f-]{32,36}")
 QUERIES: Final = {
     "all": JobQuery(),
     "topic": JobQuery(topics=("history-3",)),
@@ -91,7 +93,8 @@ class PlanChecker:
             # Counting for a replay needs one index lookup per job.
             replays = pages(plan, "replay")
             assert replays <= PAGES_PER_LOOKUP * (MAX_BULK_JOBS + 1), statement
-            assert pages(plan) - replays < max_pages, statement
+            ids = len(UUID_PATTERN.findall(str(parameters)))
+            assert pages(plan) - replays < max_pages + array_lookup_pages(self.engine, ids), statement
 
 
 @pytest.fixture(scope="module")
