@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-import pytest
 import alembic
+import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import render_python_code
 from alembic.operations.ops import CreateTableOp, UpgradeOps
