@@ -31,6 +31,12 @@ def test_every_scenario_runs_at_its_smallest_size(tmp_path: Path) -> None:
     assert {result["scenario"] for result in results} == set(SCENARIOS)
 
 
+def test_feature_scenarios_run_at_their_smallest_size() -> None:
+    names = ["many_tasks", "dashboard", "enqueue_cpu"]  # one of each module; all of them would take minutes
+
+    subprocess.run([sys.executable, "-m", "tests.benchmark.features", "--tiny", *names], cwd=ROOT, check=True)
+
+
 @pytest.mark.parametrize("options", ["--only application --peers", "--only application --only idle", "--case typo"])
 def test_empty_selection_is_a_usage_error(options: str) -> None:
     result = CliRunner().invoke(main, ["measure", *options.split()])

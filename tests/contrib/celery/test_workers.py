@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import subprocess
+import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -17,7 +20,9 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.testing import advance, enqueued, interrupt
-from tests.contrib.celery.conftest import MakeApp, Run, add, calls, committed_jobs, states
+from tests.contrib.celery.conftest import SHOP, MakeApp, Run, add, calls, committed_jobs, states
+from tests.support.commands import render_url
+from tests.support.processes import ROOT
 from tests.support.queues import all_settled
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -143,6 +148,41 @@ def test_task_abandoned_by_a_deployment_is_lost(app: Any, engine: Engine, tmp_pa
 
     eventually(lambda: states(engine) == ["dead", "done"])
     assert calls(tmp_path) == ["early", "late", "late"]
+
+
+def test_reload_does_not_wait_for_a_task(app: Any, tmp_path: Path, start: Any) -> None:
+    app.send_task("late", ["late"])
+    start("--reload", DEFAULT_GRACE="100ms")
+    eventually(lambda: calls(tmp_path) == ["late"])
+
+    (tmp_path / "changed.py").touch()
+
+    eventually(lambda: calls(tmp_path) == ["late", "late"])
+
+
+def test_queue_stop_does_not_wait_for_a_task(app: Any, engine: Engine, tmp_path: Path) -> None:
+    app.send_task("await", ["never"])
+    script = f"""
+from {SHOP} import worker_queue
+from pathlib import Path
+from tests.support.waiting import eventually
+
+worker_queue.start()
+eventually(Path("calls").exists)
+worker_queue.stop()
+"""
+    variables = {"DATABASE_URL": render_url(engine.url), "PYTHONPATH": str(ROOT), "DEFAULT_GRACE": "100ms"}
+
+    output = subprocess.check_output(
+        [sys.executable, "-c", script],
+        cwd=tmp_path,
+        env=os.environ | variables,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=WAIT_TIMEOUT,
+    )
+
+    assert "was abandoned" in output
 
 
 def test_supervisor_replaces_a_process_that_ignores_the_time_limit(app: Any, engine: Engine, start: Any) -> None:
