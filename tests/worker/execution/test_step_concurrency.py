@@ -192,8 +192,14 @@ def test_steps_in_threads_finish_before_a_retry(session: Session, queue: brooq.Q
 
 def test_time_limit_cancels_a_step_that_the_task_has_left_behind(engine: Engine, make_queue: MakeQueue) -> None:
     queue, canceled = make_queue(engine, attempt_timeout="1s"), []
+    started = asyncio.Event()
+
+    async def fail() -> None:
+        await started.wait()  # after the failure, the other step would not start
+        raise brooq.FailJob
 
     async def hang() -> None:
+        started.set()
         try:
             await asyncio.sleep(WAIT_TIMEOUT)
         finally:
@@ -201,7 +207,7 @@ def test_time_limit_cancels_a_step_that_the_task_has_left_behind(engine: Engine,
 
     @queue.handler("t")
     async def handle(claim: Claim) -> None:
-        await asyncio.gather(claim.astep("a", throw, brooq.FailJob()), claim.astep("b", hang))
+        await asyncio.gather(claim.astep("a", fail), claim.astep("b", hang))
 
     add_jobs(engine, Job("t"))
     queue.start()
