@@ -100,6 +100,7 @@ class Watchdog(Service):
             else:
                 elapsed = now - max(attempt.started_at, attempt.timeouts_restart_at)
                 delay = min(delay, self._check_timeouts(attempt, elapsed))
+                self._check_overdue(attempt, elapsed)
                 self._check_transaction(attempt, now)
                 self._check_hung(attempt, now)
         require_native_threads(LifecycleError)  # a handler may import a module that monkey-patches threading
@@ -138,6 +139,13 @@ class Watchdog(Service):
             attempt.disconnect()  # other transactions may be waiting for its locks
             self._tracker.fail(attempt, cause, stack)
 
+    def _check_overdue(self, attempt: Attempt, elapsed: float) -> None:
+        if attempt.is_overdue or attempt.interrupted_at is None or attempt.connecting:
+            return
+        has_timed_out = elapsed >= attempt.handler.options.attempt_timeout.total_seconds()
+        if has_timed_out or attempt.was_canceled or attempt.is_stuck:
+            attempt.is_overdue = True
+
     def _check_transaction(self, attempt: Attempt, now: float) -> None:
         """End a transaction that can no longer commit, because the application may be waiting for its locks."""
         if not attempt.uses_connection:
@@ -166,9 +174,7 @@ class Watchdog(Service):
             self._tracker.reporter.hung(attempt.claim, now - attempt.interrupted_at, is_ignored=attempt.is_abandoned)
         # If the lease ran out before the interruption, as during an outage, the job was not canceled. Its handler may
         # then run until its max_execution_timeout.
-        is_lost = attempt.is_abandoned and attempt.stage is Stage.FINISHED and attempt.outcome is None
-        was_canceled = is_lost and attempt.interrupted_at < attempt.lease_end
-        if self._tracker.is_supervised and attempt.hung and was_canceled:
+        if self._tracker.is_supervised and attempt.hung and attempt.was_canceled:
             self._tracker.mark_stuck(attempt, "the handler ignores the cancellation of its job")
 
 
