@@ -26,8 +26,8 @@ from sqlalchemy_brooq.db.sql import retention
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.states import TERMINAL
 from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
-from sqlalchemy_brooq.worker.store import request_parameters
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
+from sqlalchemy_brooq.worker.store import Backlog, request_parameters
 
 WORKER: Final = "host:1:00000000"
 LEASE: Final = timedelta(minutes=2)
@@ -140,7 +140,8 @@ def settle_parameters(ids: tuple[Any, ...], timestamps: tuple[datetime, ...]) ->
 
 
 def claim_parameters(want: int) -> dict[str, Any]:
-    return {"worker": WORKER, "lease": LEASE, "want": want, **request_parameters(RoundRobin(TOPICS).request(want))}
+    request = BacklogOrder(TOPICS).request(want, [Backlog(2, topic) for topic in TOPICS])
+    return {"worker": WORKER, "lease": LEASE, "want": want, **request_parameters(request)}
 
 
 def limit_parameters() -> dict[str, Any]:

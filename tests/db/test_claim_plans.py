@@ -12,7 +12,7 @@ from sqlalchemy import Connection, Engine, Executable, text
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.store import JobStore, claim_parameters, request_parameters
 from tests.support.plans import PLAN_CACHE_MODES, Plan, array_lookup_pages, explain
 
@@ -41,11 +41,11 @@ def add(
 def explain_claim(connection: Connection, topics: list[str], mode: str, since: datetime | None = None) -> list[Plan]:
     """Return the plans of a search, and of the claim for one job that follows it."""
     store = JobStore(cast(Any, OpenTransaction(connection)), "w", timedelta(minutes=1), 60.0)
-    round_robin = RoundRobin()
-    round_robin.update(store.search(topics, since).backlogs, complete=True)
+    order = BacklogOrder()
+    order.update(store.search(topics, since).backlogs, complete=True)
     return [
         explain(connection, claim_sql.search(), {"topics": topics, "since": since}, mode),
-        explain(connection, claim_sql.candidates(), {"want": 1, **request_parameters(round_robin.request(1))}, mode),
+        explain(connection, claim_sql.candidates(), {"want": 1, **request_parameters(order.request(1))}, mode),
     ]
 
 

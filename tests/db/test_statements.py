@@ -19,7 +19,7 @@ from sqlalchemy_brooq.db.sql.common import set_lock_timeout
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.store import START, ClaimStatus, JobStore, Settlement
 from tests.db.statements import DONE, HOUR, LEASE_COLUMNS, MakeStore, changed_columns, expire_all_leases, run, state
 from tests.support.queues import add_jobs
@@ -95,7 +95,7 @@ def test_one_statement_settles_and_claims(engine: Engine, store: JobStore) -> No
     first, second = add_jobs(engine, Job("t"), Job("t"))
     (job,) = claim(store, 1)
 
-    result = store.settle_and_claim([Settlement(job, DONE)], RoundRobin("t").request(5))
+    result = store.settle_and_claim([Settlement(job, DONE)], BacklogOrder("t").request(5))
 
     assert [claimed.id for claimed in result.claims] == [second]
     assert (state(engine, first), state(engine, second)) == ("done", "processing")
@@ -106,7 +106,7 @@ def test_unwritten_outcomes_are_reported_without_claims(engine: Engine, store: J
     job, other = claim(store, 2)
     store.settle_and_claim([Settlement(job, DONE)], None)
 
-    result = store.settle_and_claim([Settlement(job, DONE), Settlement(other, DONE)], RoundRobin("t").request(5))
+    result = store.settle_and_claim([Settlement(job, DONE), Settlement(other, DONE)], BacklogOrder("t").request(5))
 
     assert (result.unwritten, result.claims) == ([0], [])
 
@@ -323,12 +323,12 @@ def test_claim_skips_locked_jobs(engine: Engine, store: JobStore) -> None:
 
 def test_claim_resumes_from_cursor(engine: Engine, store: JobStore) -> None:
     first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
-    round_robin = RoundRobin(["t"])
+    order = BacklogOrder(["t"])
 
     def claimed(want: int) -> list[Claim]:
-        request = round_robin.request(want)
+        request = order.request(want)
         claims = list(store.settle_and_claim((), request).claims)
-        round_robin.record(request, claims)
+        order.record(request, claims)
         return claims
 
     assert [job.id for job in claimed(1)] == [first]
@@ -338,7 +338,7 @@ def test_claim_resumes_from_cursor(engine: Engine, store: JobStore) -> None:
 
     assert job.id == second
     assert [job.id for job in claimed(2)] == [second, third]  # the cursor is inclusive
-    round_robin.update(store.search(["t"]).backlogs, complete=False)
+    order.update(store.search(["t"]).backlogs, complete=False)
     assert [job.id for job in claimed(10)] == [first]
 
 
@@ -361,9 +361,9 @@ def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine,
     assert result.paused == {"paused"}
     assert store.search(topics, since=result.as_of - timedelta(hours=1)).backlogs.keys() == {(0, "a"), (2, "a")}
     assert not store.search(topics, since=result.as_of).backlogs
-    round_robin = RoundRobin()
-    round_robin.update(result.backlogs, complete=True)
-    assert ancient in [job.id for job in store.settle_and_claim((), round_robin.request(10)).claims]
+    order = BacklogOrder()
+    order.update({backlog: at for backlog, at in result.backlogs.items() if backlog.topic == "b"}, complete=True)
+    assert ancient in [job.id for job in store.settle_and_claim((), order.request(10)).claims]
 
 
 def test_fence_ignores_session_time_zone(engine: Engine, make_store: MakeStore) -> None:
@@ -405,7 +405,7 @@ def test_undecodable_payload_affects_only_its_claim(engine: Engine, store: JobSt
         connection.execute(text("INSERT INTO job (topic, payload) VALUES ('t', CAST(repeat('9', 5000) AS jsonb))"))
     add_jobs(engine, Job("t", "fine"))
 
-    result = store.settle_and_claim((), RoundRobin(["t"]).request(5))
+    result = store.settle_and_claim((), BacklogOrder(["t"]).request(5))
 
     assert (len(result.claims), len(result.decode_errors)) == (2, 1)
 
@@ -440,7 +440,7 @@ def test_settle_and_claim_returns_jobs_in_order(engine: Engine, store: JobStore)
     jobs = [Job("t", priority=n % 3 - 1) for n in range(12)]
     add_jobs(engine, *reversed(jobs))
 
-    result = store.settle_and_claim([Settlement(job, SUCCESS)], RoundRobin(["t"]).request(12))
+    result = store.settle_and_claim([Settlement(job, SUCCESS)], BacklogOrder(["t"]).request(12))
 
     assert [job.id for job in result.claims] == [
         job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))

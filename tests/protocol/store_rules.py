@@ -56,20 +56,28 @@ class StoreRules(ClientRules):
         snapshot, ready = self.snapshot, self.ready(TOPICS)
         if not (want or settlements):
             return
-        client.round_robin.update(client.store.search(TOPICS).backlogs, complete=True)
-        request = client.round_robin.request(want) if want else None
+        client.order.update(client.store.search(TOPICS).backlogs, complete=True)
+        request = client.order.request(want) if want else None
         with client.connection.inject(fault):
             try:
                 result = client.store.settle_and_claim(settlements, request)
             except ResponseLost:
                 self.check_lost_response(client.connection, fault, ends, client.name)
                 return
-        claims = list(result.claims)
-        if request is not None:
-            client.round_robin.record(request, claims)
+        batches = [result.claims]
+        while request is not None:  # the slots that a backlog leaves unused go to the next claim
+            client.order.record(request, batches[-1])
+            missing = request.want - len(batches[-1])
+            request = client.order.request(missing) if missing and client.order.backlogs() else None
+            if request is not None:
+                batches.append(client.store.settle_and_claim((), request).claims)
         changes = self.expect(ends=ends, claimer=client.name)
         check_claim_order([change.old for change in changes[ChangeKind.CLAIM]], ready, want)
-        check_returned_claims(claims, changes[ChangeKind.CLAIM], client.name)
+        claims = [claim for batch in batches for claim in batch]
+        assert {claim.id for claim in claims} == {change.id for change in changes[ChangeKind.CLAIM]}
+        for batch in batches:
+            ids = {claim.id for claim in batch}
+            check_returned_claims(batch, [each for each in changes[ChangeKind.CLAIM] if each.id in ids], client.name)
         self.claims += claims
         unwritten = [settlements[position].claim for position in result.unwritten]
         assert {claim.id for claim, *_ in settlements if claim not in unwritten} == ends.keys()

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.states import Event, JobState
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
@@ -306,4 +306,4 @@ class StoreClient:
         self.name = name
         self.connection = harness.connection(harness.engine)
         self.store = JobStore(self.connection, name, LEASE, 10.0)
-        self.round_robin = RoundRobin()
+        self.order = BacklogOrder()

@@ -321,7 +321,7 @@ class WorkflowModel(QueueModel):
         running = worker.executor.running()
         waiting = [attempt for attempt in worker.known().values() if not attempt.outcome and attempt not in running]
         with patch.object(worker.executor.prefetch, "max_wait", 0.0):
-            worker.executor.release_overdue(math.inf)
+            worker.executor.release_delayed(math.inf)
         for attempt in waiting:
             assert attempt.outcome
             assert replace(attempt.outcome, prefetched=False) == RELEASED

@@ -11,7 +11,7 @@ from sqlalchemy import Engine
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.db.private import PrivateConnection
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.store import JobStore
 
 LEASE: Final = timedelta(seconds=30)
@@ -32,4 +32,12 @@ def store(private: PrivateConnection) -> JobStore:
 
 
 def claim(store: JobStore, want: int = 10, topics: str = "t") -> list[Claim]:
-    return list(store.settle_and_claim((), RoundRobin(topics.split()).request(want)).claims)
+    """Claim up to *want* jobs of the *topics*, with as many statements as that takes."""
+    order = BacklogOrder(topics.split())
+    claims: list[Claim] = []
+    while len(claims) < want and order.backlogs():
+        request = order.request(want - len(claims))
+        claimed = store.settle_and_claim((), request).claims
+        order.record(request, claimed)
+        claims += claimed
+    return claims

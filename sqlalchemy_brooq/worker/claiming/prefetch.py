@@ -44,8 +44,6 @@ class Prefetch:
 
     max_wait: float | None = None
     """Seconds after which a waiting job is released, if there is a limit."""
-    equal_shares = False
-    """Whether a claim that prefetches limits each backlog to an equal share, even if other backlogs run out."""
 
     def __init__(self, count: int = 0) -> None:
         self.count = count
@@ -53,7 +51,7 @@ class Prefetch:
 
     def may_wait(self, _claim: Claim) -> bool:
         """Return whether a job may wait for a slot."""
-        return True
+        return self.count > 0
 
     def end_streak(self) -> None:
         """Note that the next jobs may not be like the previous ones."""
@@ -82,7 +80,6 @@ class AutoPrefetch(Prefetch):
     """
 
     max_wait = MAX_WAIT
-    equal_shares = True  # the number of jobs assumes the mean run time, so the slowest topic must not get them all
 
     def __init__(self, slots: int, with_max_requeues: Collection[str] = ()) -> None:
         super().__init__()
@@ -130,7 +127,7 @@ class AutoPrefetch(Prefetch):
 
         A topic is fast if its mean run time is at most `TARGET_WAIT`. Nothing is prefetched if the first backlog is
         slow or not measured yet, because its jobs need free slots. A slow backlog that is left out keeps its place in
-        the round robin, so its turn comes with the next claim.
+        the order, so its turn comes with a later claim.
         """
         earned = min(self._streak // STREAK_PER_JOB, MAX_JOBS)
         first = backlogs[0]
@@ -138,7 +135,7 @@ class AutoPrefetch(Prefetch):
             return backlogs, 0
         peers = [backlog for backlog in backlogs if backlog.priority == first.priority]
         fast = [backlog for backlog in peers if self._is_fast(backlog.topic)]
-        free_slots = self._slots - len(running)
+        free_slots = max(0, self._slots - len(running))  # a job may be running in the spare slot
         if len(fast) < min(len(peers), free_slots):
             return backlogs, 0
         finishing = sum(self._is_fast(each.claim.topic) and now - each.started_at < TARGET_WAIT for each in running)

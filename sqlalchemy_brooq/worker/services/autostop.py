@@ -158,7 +158,7 @@ class AutoStop(Service):
             self._executor.release_waiting()
         elif not options.burst:
             return self.period
-        self._executor.start_isolated()
+        self._executor.start_waiting()
         # The job of a stuck handler stays claimed until the exit, so the exit cannot wait for it.
         if is_catching_up or any(attempt.deferred_outcome is None for attempt in self._tracker.all()):
             return self.period

@@ -89,7 +89,7 @@ class Watchdog(Service):
                 self._tracker.settle_deferred(attempt)
             elif attempt.awaits_database:  # a chain may be committing without a slot
                 attempt.abort_if_stalled(self._lease)
-        self._executor.release_overdue(now)
+        self._executor.release_delayed(now)
         running = self._executor.started()
         delay = self._max_delay
         if running or len(self._tracker):
@@ -103,6 +103,7 @@ class Watchdog(Service):
                 self._check_overdue(attempt, elapsed)
                 self._check_transaction(attempt, now)
                 self._check_hung(attempt, now)
+        self._executor.offer_spare_slot()
         require_native_threads(LifecycleError)  # a handler may import a module that monkey-patches threading
         return max(delay, WATCHDOG_MIN_INTERVAL)
 

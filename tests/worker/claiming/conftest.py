@@ -16,6 +16,7 @@ from tests.support.lease_log import LEASE_LOG_DDL
 from tests.support.limited_topics import Start, execute
 from tests.support.queues import MakeQueue
 from tests.support.waiting import WAIT_TIMEOUT
+from tests.worker.claiming.blocking import Handlers
 
 
 @pytest.fixture
@@ -61,3 +62,11 @@ def always_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets all jobs count as quick and wait for a slot, however long a busy machine takes, until ``undo``."""
     monkeypatch.setattr(AutoPrefetch, "max_wait", 3_600)
     monkeypatch.setattr("sqlalchemy_brooq.worker.claiming.prefetch.TARGET_WAIT", 3_600)
+
+
+@pytest.fixture
+def handlers(make_queue: MakeQueue, frequent_searches: None) -> Iterator[Handlers]:
+    """Blocking handlers, which return before their queues are closed."""
+    created = Handlers()
+    yield created
+    created.finish()

@@ -14,7 +14,7 @@ from sqlalchemy import URL, Engine, create_engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.private import PrivateConnection
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.claiming.search import MAX_RESULT_AGE
 from sqlalchemy_brooq.worker.store import CLAIM, request_parameters
 from tests.support.databases import IN_CURRENT_DATABASE
@@ -230,7 +230,7 @@ def test_plan_for_empty_table_does_not_scan_it(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(text("ANALYZE job"))
     scans = text("SELECT pg_stat_get_xact_numscans('job'::regclass)")
-    parameters = {"worker": "w", "lease": timedelta(1), "want": 1, **request_parameters(RoundRobin("t").request(1))}
+    parameters = {"worker": "w", "lease": timedelta(1), "want": 1, **request_parameters(BacklogOrder("t").request(1))}
     insert_jobs(engine, "pending")
 
     with closing(PrivateConnection(engine)) as private:

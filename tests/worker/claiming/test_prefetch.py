@@ -12,8 +12,8 @@ from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.testing import fake_claim
+from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.claiming.prefetch import MAX_JOBS, STREAK_PER_JOB, AutoPrefetch
-from sqlalchemy_brooq.worker.claiming.roundrobin import RoundRobin
 from sqlalchemy_brooq.worker.services.leases import Heartbeat, Reaper
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import START, Backlog
@@ -71,32 +71,32 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     for topic, seconds in list(run_times.items()) * STREAK_PER_JOB:
         with fake_claim(topic=topic) as claim:
             prefetch.record(claim, seconds)
-    round_robin = RoundRobin()
-    round_robin.update({Backlog(0, topic): START for topic in run_times}, complete=True)
+    order = BacklogOrder()
+    order.update({Backlog(0, topic): START for topic in run_times}, complete=True)
 
-    backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
+    backlogs, count = prefetch.plan(order.backlogs(), [], 0.0)
 
-    request = round_robin.request(count, backlogs, equal_shares=prefetch.equal_shares)
+    request = order.request(count, backlogs)
     assert count == MAX_JOBS
     assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
 
 
 @pytest.mark.parametrize("seconds", [0.005, 0.03], ids=["idle host", "busy host"])
 def test_unknown_topics_are_skipped_until_the_next_claim(seconds: float) -> None:
-    prefetch, round_robin = AutoPrefetch(SLOTS), RoundRobin()
+    prefetch, order = AutoPrefetch(SLOTS), BacklogOrder()
     known = ["a", "c", "d", "f", "g", "h"]
     for topic in known * STREAK_PER_JOB:
         with fake_claim(topic=topic) as claim:
             prefetch.record(claim, seconds)
-    round_robin.update({Backlog(0, topic): START for topic in "abcdefgh"}, complete=True)
+    order.update({Backlog(0, topic): START for topic in "abcdefgh"}, complete=True)
 
-    backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
+    backlogs, count = prefetch.plan(order.backlogs(), [], 0.0)
 
     assert ([backlog.topic for backlog in backlogs], count) == (known, 6)
     with ExitStack() as stack:
         claims = [stack.enter_context(fake_claim(topic=topic)) for topic in known]
-        round_robin.record(round_robin.request(count, backlogs, equal_shares=True), claims)
-    backlogs, count = prefetch.plan(round_robin.backlogs(), [], 0.0)
+        order.record(order.request(count, backlogs), claims)
+    backlogs, count = prefetch.plan(order.backlogs(), [], 0.0)
     assert ([backlog.topic for backlog in backlogs[:SLOTS]], count) == (["b", "e"], 0)
 
 

@@ -1,0 +1,339 @@
+"""The order in which topics and priorities get a worker's slots, and the requests that claim their jobs."""
+
+from __future__ import annotations
+
+import heapq
+import random
+from collections import Counter, defaultdict
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import cycle, groupby, islice, takewhile
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from sqlalchemy_brooq.claim import Claim
+from sqlalchemy_brooq.states import PRIORITIES
+from sqlalchemy_brooq.worker.claiming.prefetch import LocalJob, Prefetch
+from sqlalchemy_brooq.worker.store import START, Backlog, Branch, ClaimRequest, Cursor, TopicLimits, to_cursor
+
+SPARE_TOPICS: Final = 8
+"""How many topics without a share a claim may scan. They fill the claim if other workers have emptied the rest."""
+
+_Account = tuple[int, str]
+"""A priority and a task, for which slot time is counted."""
+
+
+class Capacity(NamedTuple):
+    """What a worker can accept at the moment."""
+
+    slots: int
+    """The number of slots, including a spare slot that is available."""
+    running: Collection[LocalJob]
+    waiting: Collection[LocalJob]
+    """The prefetched jobs."""
+    quota: int
+    """How many more jobs the worker accepts in total; 0 if it is stopping."""
+    unavailable: Collection[str]
+    """The topics whose jobs cannot start."""
+
+    def room(self, prefetch: int = 0) -> int:
+        """Return how many jobs can be claimed, if *prefetch* jobs may wait for a slot."""
+        return max(0, min(self.slots + prefetch - len(self.running) - len(self.waiting), self.quota))
+
+
+class Turn(NamedTuple):
+    """The next claim, as `BacklogOrder.choose` has decided it."""
+
+    want: int
+    """The number of jobs to claim; 0 if a job has to finish first."""
+    backlogs: Sequence[Backlog]
+    """The backlogs to take them from: one of a limited topic, or any number of other topics."""
+    line: Sequence[Backlog]
+    """All backlogs that were considered, in order."""
+
+
+class BacklogOrder:
+    """The backlogs that a worker knows of, which of them is next, and how many slots it gets. Not thread-safe.
+
+    The free slots are given out one by one, each to the first backlog in this order:
+
+    1. the highest priority;
+    2. the task that holds the fewest slots, including those that it has just been given;
+    3. the task that has used the least slot time (see `SlotTime`);
+    4. the backlog that was served longest ago, or else has the oldest job.
+
+    For example, if ``a`` holds three of eight slots and ``b`` none, ``a`` gets one of the other five and ``b`` four.
+    Topics that count as one task take turns at that task's slots.
+
+    A topic with limits needs a claim of its own. If it gets a slot, it is claimed first, for just its slots. Two rules
+    keep such claims from leaving slots empty, since they are slow and often start only one job:
+
+    - The slots that a claim fails to fill are offered to the other backlogs, before the same backlog is asked again.
+    - If slots are still free after a limited topic's claim, a claim that prefetches goes next.
+
+    Args:
+        topics: Topics to treat as having a backlog at every priority, until a claim shows otherwise.
+        limited: The topics that have limits.
+        prefetch: Decides how many jobs may wait for a slot. By default, none may.
+        tasks: The name of the task as which a topic counts. By default, each topic is a task.
+    """
+
+    def __init__(
+        self,
+        topics: Collection[str] = (),
+        limited: Container[str] = (),
+        prefetch: Prefetch | None = None,
+        tasks: Mapping[str, str] | None = None,
+    ) -> None:
+        self._limited = limited
+        self._prefetch = prefetch or Prefetch()
+        self._tasks = tasks or {}
+        self._cursors: dict[Backlog, Cursor] = {}  # least recently served first
+        self._slot_time = SlotTime()
+        self._free_slots = 0  # when the latest claim began
+        self._unfilled_slots = 0  # how many of the slots that the latest claim was meant for it has left empty
+        self._next_in_line: set[Backlog] = set()  # the backlogs to which these slots are offered
+        self._follows_limited = False  # whether the latest claim was for a limited topic, and has left a slot free
+        for topic in sorted(topics):
+            self.add(topic)
+
+    # The backlogs
+
+    def add(self, topic: str) -> None:
+        """Treat *topic* as having a backlog at every priority, until a claim shows otherwise."""
+        self._cursors |= {Backlog(priority, topic): START for priority in PRIORITIES}
+
+    def update(self, found: Mapping[Backlog, Cursor], *, complete: bool) -> None:
+        """Add the backlogs that a search has *found*. If it was *complete*, forget all others."""
+        self._unfilled_slots = 0
+        if complete:
+            self._cursors = {backlog: found[backlog] for backlog in self._cursors if backlog in found}
+        for backlog in sorted(found, key=found.__getitem__):
+            self.rewind(backlog, found[backlog])
+
+    def rewind(self, backlog: Backlog, cursor: Cursor) -> None:
+        """Note that *backlog* has a ready job at *cursor*, so that the next claim starts no later than there."""
+        self._cursors[backlog] = min(cursor, self._cursors.get(backlog, cursor))
+
+    def shuffle(self) -> None:
+        """Serve the backlogs in a random order, as far as the first three rules leave it open."""
+        self._cursors = dict(random.sample(list(self._cursors.items()), len(self._cursors)))
+
+    def backlogs(self, excluded: Container[str] = ()) -> list[Backlog]:
+        """Return the backlogs by priority and least recently served first, without those of the *excluded* topics."""
+        included = [backlog for backlog in self._cursors if backlog.topic not in excluded]
+        return sorted(included, key=attrgetter("priority"), reverse=True)
+
+    # The next claim
+
+    def count_slot_time(self, ready: Iterable[Backlog], capacity: Capacity, now: float) -> None:
+        """Count the slot time since the previous call, and note that the *ready* backlogs now wait for a slot."""
+        running = [(self._account(job.claim), now - job.started_at) for job in capacity.running]
+        prefetched = self._count_jobs(job.claim for job in capacity.waiting)
+        self._slot_time.advance(now, capacity.slots, running, prefetched, set(map(self._account, ready)))
+
+    def forget_slot_time(self) -> None:
+        """Start counting anew. During an outage, the time that passes is not used by any task."""
+        self._slot_time = SlotTime()
+
+    def choose(self, ready: Sequence[Backlog], capacity: Capacity, now: float) -> Turn:
+        """Return the next claim, given at least one of the `backlogs` whose jobs are *ready* to start."""
+        held, used = self._count_held(capacity.running), self._slot_time.used
+        line = sorted(ready, key=lambda each: (-each.priority, held[self._task(each)], used(self._account(each))))
+        if self.is_refill(line):
+            top_priority = line[0].priority
+            line = [backlog for backlog in line if backlog in self._next_in_line]
+            if line[0].priority < top_priority:
+                capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
+
+        ordinary = list(takewhile(lambda backlog: backlog.topic not in self._limited, line))
+        if len(ordinary) < len(line):
+            peers = [backlog for backlog in line if backlog.priority == line[0].priority]
+            if turn := self._choose_limited(peers, held, capacity, now):
+                return Turn(*turn, line)
+        if not ordinary:  # prefetch nothing, or the limited topic might never get a slot
+            return Turn(0, line[:1], line)
+        served, prefetch = self._prefetch.plan(ordinary, capacity.running, now)
+        return Turn(capacity.room(prefetch), served, line)
+
+    def is_refill(self, ready: Collection[Backlog]) -> bool:
+        """Return whether the latest claim has left slots empty, and one of *ready* has yet to be offered them."""
+        return self._unfilled_slots > 0 and not self._next_in_line.isdisjoint(ready)
+
+    def request(
+        self, want: int, backlogs: Sequence[Backlog] | None = None, running: Iterable[LocalJob] = ()
+    ) -> ClaimRequest:
+        """Return a request for *want* jobs from *backlogs*, which have no limits; by default, from all.
+
+        The request only covers what is certain. If several backlogs share it and one of them runs out, the rest is left
+        to the next claim, which divides it anew.
+        """
+        held = self._count_held(running)
+        branches: list[Branch] = []
+        for _, group in groupby(self.backlogs() if backlogs is None else backlogs, attrgetter("priority")):
+            peers = list(group)
+            if len(peers) == 1:
+                branches.append(Branch(peers[0], want, self._cursors[peers[0]]))
+                continue
+            if not branches:
+                shares = self._divide(want, peers, held)
+                branches = [Branch(backlog, share, self._cursors[backlog]) for backlog, share in shares.items()]
+            break
+        return ClaimRequest(want, branches)
+
+    def begin(self, turn: Turn, request: ClaimRequest, capacity: Capacity) -> None:
+        """Note that the *request* for *turn* is about to be sent."""
+        served = {branch.backlog for branch in request.branches} if request.limited else ()
+        self._next_in_line = set(turn.line).difference(served)
+        self._free_slots = capacity.room()
+
+    def record(self, request: ClaimRequest, claims: Sequence[Claim]) -> None:
+        """Forget the backlogs that *request* has emptied, and make the other served backlogs the most recent ones.
+
+        The backlogs of a limited topic stay, because its limits may have kept the claim from taking their jobs.
+        """
+        last_claims = {(claim.priority, claim.topic): claim for claim in claims}
+        emptied = () if request.limited else _find_emptied(request, claims)
+        for backlog, _, _ in request.branches:
+            if backlog in emptied:
+                del self._cursors[backlog]
+            elif claim := last_claims.get(backlog):
+                cursor = self._cursors.pop(backlog, START)
+                self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
+        self._slot_time.add_jobs(self._count_jobs(claims))
+        keeps_turn = request.limited is not None and request.limited.awaits_lock
+        self._unfilled_slots = 0 if keeps_turn else max(0, min(self._free_slots, request.want) - len(claims))
+        has_passed_others = request.limited is not None and not keeps_turn and bool(self._next_in_line)
+        self._follows_limited = has_passed_others and len(claims) < self._free_slots
+
+    def _choose_limited(
+        self, peers: Sequence[Backlog], held: Counter[str], capacity: Capacity, now: float
+    ) -> tuple[int, Sequence[Backlog]] | None:
+        """Return the size and the backlogs of the next claim, if one of the free slots is due to a limited topic."""
+        shares = Counter(islice(self._give_slots(peers, held), capacity.room()))
+        limited = next((backlog for backlog in shares if backlog.topic in self._limited), None)
+        if limited is None:
+            return None
+        if self._follows_limited and (ordinary := [each for each in peers if each.topic not in self._limited]):
+            served, prefetch = self._prefetch.plan(ordinary, capacity.running, now)
+            if prefetch:
+                return capacity.room(prefetch), served
+        return shares[limited], [limited]
+
+    def _divide(self, want: int, peers: Sequence[Backlog], held: Counter[str]) -> Counter[Backlog]:
+        """Return each backlog's share of *want* jobs, and then one job each for up to `SPARE_TOPICS` that are next."""
+        slots = self._give_slots(peers, held)
+        shares = Counter(islice(slots, want))
+        for backlog in islice(slots, SPARE_TOPICS):
+            if backlog in shares:
+                break
+            shares[backlog] = 1
+        return shares
+
+    def _give_slots(self, peers: Sequence[Backlog], held: Counter[str]) -> Iterator[Backlog]:
+        """Yield the backlog that gets each further slot, without end. *peers* have one priority, and are in order."""
+        by_task: defaultdict[str, list[Backlog]] = defaultdict(list)
+        for backlog in peers:
+            by_task[self._task(backlog)].append(backlog)
+        heap = [(held[task], position, cycle(backlogs)) for position, (task, backlogs) in enumerate(by_task.items())]
+        heapq.heapify(heap)
+        while True:
+            slots, position, backlogs = heap[0]
+            yield next(backlogs)
+            heapq.heapreplace(heap, (slots + 1, position, backlogs))
+
+    def _task(self, item: Backlog | Claim) -> str:
+        return self._tasks.get(item.topic, item.topic)
+
+    def _account(self, item: Backlog | Claim) -> _Account:
+        return item.priority, self._task(item)
+
+    def _count_held(self, running: Iterable[LocalJob]) -> Counter[str]:
+        return Counter(self._task(job.claim) for job in running)
+
+    def _count_jobs(self, claims: Iterable[Claim]) -> Counter[_Account]:
+        return Counter(map(self._account, claims))
+
+
+class SlotTime:
+    """How many more seconds of slots each task has used than the waiting task of its priority that has used the fewest.
+
+    So time only counts while another task waits, and is forgotten once none does. A task that begins to wait is level
+    with the first in line, however long it has been idle. This is start-time fair queuing (Goyal, Vin and Cheng, 1996).
+
+    A job counts until the dispatcher next looks at the slots, since no other job can use its slot before then. If only
+    handlers were timed, a task of very short jobs could keep a slot for an hour, and be charged for a few minutes.
+    """
+
+    def __init__(self) -> None:
+        self._used: dict[_Account, float] = {}
+        self._counted_at = 0.0
+        self._waiting: Collection[_Account] = ()
+        self._jobs: Counter[_Account] = Counter()  # running or prefetched at that time, or claimed since
+
+    def used(self, account: _Account) -> float:
+        """Return the slot time of a task at a priority, in seconds."""
+        return self._used.get(account, 0.0)
+
+    def add_jobs(self, jobs: Counter[_Account]) -> None:
+        """Note that *jobs* were claimed."""
+        self._jobs.update(jobs)
+
+    def advance(
+        self,
+        now: float,
+        slots: int,
+        running: Collection[tuple[_Account, float]],
+        prefetched: Counter[_Account],
+        waiting: Collection[_Account],
+    ) -> None:
+        """Count the time up to *now*.
+
+        Args:
+            now: The monotonic time.
+            slots: The worker's slots.
+            running: The task of each running job, and the seconds since that job started.
+            prefetched: How many jobs of each task have been claimed, but have not started.
+            waiting: The tasks that wait for a slot from now on.
+        """
+        jobs = Counter(account for account, _ in running) + prefetched
+        elapsed, ended = now - self._counted_at, self._jobs - jobs
+        used = defaultdict(float, self._used)
+        remaining = slots * elapsed
+        for account, age in running:
+            seconds = min(age, elapsed) if ended else elapsed  # it may have followed an ended job in its slot
+            used[account] += seconds
+            remaining -= seconds
+        # The jobs that have ended since the previous call share what the running jobs have left.
+        seconds_per_job = min(elapsed, remaining / max(ended.total(), 1))
+        for account, count in ended.items():
+            used[account] += count * seconds_per_job
+        self._used = _subtract_least(used, self._waiting)
+        self._counted_at, self._waiting, self._jobs = now, waiting, jobs
+
+
+def limited_request(topic: TopicLimits, want: int) -> ClaimRequest:
+    """Return a request for *want* jobs of a *topic* with limits, at its ``min_priority`` or above."""
+    backlogs = [Backlog(priority, topic.name) for priority in reversed(PRIORITIES) if priority >= topic.min_priority]
+    return ClaimRequest(want, [Branch(backlog, want, START) for backlog in backlogs], topic)
+
+
+def _subtract_least(used: Mapping[_Account, float], waiting: Iterable[_Account]) -> dict[_Account, float]:
+    """Return by how much each time in *used* exceeds the least among the *waiting* tasks of its priority, if any."""
+    least: dict[int, float] = {}
+    for account in waiting:
+        priority, seconds = account[0], used.get(account, 0.0)
+        least[priority] = min(seconds, least.get(priority, seconds))
+    excess = {account: seconds - least.get(account[0], seconds) for account, seconds in used.items()}
+    return {account: seconds for account, seconds in excess.items() if seconds > 0}
+
+
+def _find_emptied(request: ClaimRequest, claims: Iterable[Claim]) -> set[Backlog]:
+    """Return the backlogs that gave fewer jobs than they were asked for."""
+    given = Counter((claim.priority, claim.topic) for claim in claims)
+    wanted = request.want
+    emptied = set()
+    for backlog, limit, _ in request.branches:
+        if given[backlog] < min(limit, wanted):
+            emptied.add(backlog)
+        wanted -= given[backlog]
+    return emptied
