@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import shutil
@@ -18,8 +19,16 @@ from unittest.mock import patch
 from sqlalchemy import make_url
 
 from tests.benchmark import proxy
-from tests.benchmark.applications import DATABASE_VARIABLE, REDIS_VARIABLE, ROUND_TRIP_MS
-from tests.benchmark.child import ROOT, run_task
+from tests.benchmark.applications import (
+    DATABASE_VARIABLE,
+    MIX_VARIABLE,
+    MIXED_TASKS,
+    QUICK,
+    REDIS_VARIABLE,
+    ROUND_TRIP_MS,
+    mixed_task,
+)
+from tests.benchmark.child import ROOT, run_task, spawn
 from tests.benchmark.contestants.applications import Application
 from tests.benchmark.processes import cpu_seconds, kill_tree, postmaster
 from tests.benchmark.server import Database
@@ -34,6 +43,13 @@ IDLE_SECONDS: Final = 1.0
 DEFAULT_PORT: Final = 5432
 PICKUP_JOBS: Final = 40
 PICKUP_INTERVAL: Final = 0.1
+MIXED_RATE: Final = 40
+"""Jobs per second, half of them slow. That is more slow work than `CONCURRENCY` slots can do."""
+MIXED_WARMUP_SECONDS: Final = 2
+"""The waits of these first jobs are left out, because slots are still free, and an idle worker may poll rarely."""
+MIXED_SECONDS: Final = 8
+COMMIT_SECONDS: Final = 0.2
+"""For the jobs that end with the last enqueue to commit their rows."""
 
 
 class Service:
@@ -84,7 +100,8 @@ def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
             contestant.fill(database.url, count)
         if remote:
             urls = {name: stack.enter_context(_run_proxy(url)) for name, url in urls.items()}
-        command, variables = contestant.worker_command(concurrent=concurrent), contestant.variables(database.url) | urls
+        command = contestant.worker_command(application.concurrent_options if concurrent else "")
+        variables = contestant.variables(database.url) | urls
         commands = application.concurrent_commands if concurrent else 1
         workers = [stack.enter_context(closing(Service(command, variables))) for _ in range(commands)]
 
@@ -93,8 +110,7 @@ def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
         started, before = time.monotonic(), [cpu_seconds(root, observer) for root in roots]
         _wait_for_rows(database, workers, count)
         seconds, after = time.monotonic() - started, [cpu_seconds(root, observer) for root in roots]
-        if database.has_rows("SELECT FROM entry GROUP BY number HAVING count(*) > 1"):
-            raise RuntimeError("a job ran twice")
+        _check_no_job_ran_twice(database)
 
         jobs = count - first
         cpu_ms = [(end - start) * 1000 / jobs for start, end in zip(before, after, strict=True)]
@@ -102,6 +118,61 @@ def measure(trial: Trial, *, concurrent: bool, remote: bool) -> Metrics:
         if application.has_pickup and not concurrent:
             metrics |= _pickup(trial, database, workers)
         return metrics
+
+
+def measure_mix(trial: Trial, *, advised: bool) -> Metrics:
+    """Enqueue quick and slow jobs alternately and at a steady rate, for workers that are already running."""
+    contestant = cast(Application, trial.contestant)
+    application = contestant.application
+    if not application.advised_workers:
+        raise NotImplementedError("a mix of jobs is only measured for queues")
+    warmup = MIXED_WARMUP_SECONDS * MIXED_RATE
+    count = warmup + trial.scaled(MIXED_SECONDS * MIXED_RATE) + 1  # the last job marks the end
+    with ExitStack() as stack:
+        database = stack.enter_context(trial.database())
+        stack.enter_context(patch.dict(os.environ, {MIX_VARIABLE: "advised" if advised else "defaults"}))
+        if application.uses_redis:
+            stack.enter_context(_run_redis())
+        commands = map(contestant.worker_command, application.advised_workers if advised else [""])
+        variables = contestant.variables(database.url)
+        workers = [stack.enter_context(closing(Service(command, variables))) for command in commands]
+        enqueued = stack.enter_context(temporary_progress(count))
+        task = EnqueueSingle(database.url, count, interval=1 / MIXED_RATE, progress_path=enqueued.path)
+
+        contestant.fill(database.url, len(MIXED_TASKS))  # one job of each task shows that the workers are ready
+        with spawn(trial.contestant, task) as (producer,):
+            _wait_for_rows(database, workers, len(MIXED_TASKS))
+            database.execute("DELETE FROM entry")
+            producer.start()
+            producer.read_line()
+        time.sleep(COMMIT_SECONDS)
+        for worker in workers:
+            worker.check(math.inf)
+        _check_no_job_ran_twice(database)
+        starts = database.connection.execute("SELECT number, started_at FROM entry").fetchall()
+        return mix_metrics(enqueued.timestamps(), dict(starts), warmup)
+
+
+def mix_metrics(enqueued_at: Sequence[float], started_at: Mapping[int, float], first: int) -> Metrics:
+    """Return the rates until the last enqueue, and the waiting time of the quick jobs from job *first* on.
+
+    A job that has not started by then counts with its wait so far. Leaving it out would favor a queue that is behind.
+    """
+    # The first enqueue returns late, because it connects. The later ones show when the producer's schedule began.
+    begin = min(timestamp - number / MIXED_RATE for number, timestamp in enumerate(enqueued_at))
+    end = enqueued_at[-1]
+    rates = {}
+    for name, seconds in MIXED_TASKS.items():
+        latest_start = end - seconds  # a job is only seen once it has ended
+        count = sum(mixed_task(number) == name and start < latest_start for number, start in started_at.items())
+        rates[f"{name} jobs/s"] = count / (latest_start - begin)
+    quick = [number for number in range(first, len(enqueued_at) - 1) if mixed_task(number) == QUICK]
+    waited_until = {number: min(started_at.get(number, end), end) for number in quick}
+    return {
+        **rates,
+        **percentiles([(waited_until[number] - enqueued_at[number]) * 1000 for number in quick]),
+        "% not started": 100 * sum(until == end for until in waited_until.values()) / len(quick),
+    }
 
 
 def redis_version() -> str:
@@ -122,6 +193,11 @@ def _pickup(trial: Trial, database: Database, workers: Sequence[Service]) -> Met
     _wait_for_rows(database, workers, count)
     starts = database.connection.execute("SELECT number, started_at FROM entry")
     return percentiles([(started_at - enqueued_at[number]) * 1000 for number, started_at in starts])
+
+
+def _check_no_job_ran_twice(database: Database) -> None:
+    if database.has_rows("SELECT FROM entry GROUP BY number HAVING count(*) > 1"):
+        raise RuntimeError("a job ran twice")
 
 
 def _wait_for_rows(database: Database, workers: Sequence[Service], count: int) -> int:

@@ -62,6 +62,14 @@ FLOW_COLUMNS: Final = {
     "in batches: p99, ms": Column("flow", "1,000 jobs/s in batches", "p99 ms", 1),
     "in batches: jobs/s": Column("flow", "1,000 jobs/s in batches", "enqueued/s"),
 }
+MIXED_COLUMNS: Final = {
+    "quick jobs/s": ("quick jobs/s", 1),
+    "their wait: p50, ms": ("p50 ms", 0),
+    "p95, ms": ("p95 ms", 0),
+    "not started, %": ("% not started", 0),
+    "slow jobs/s": ("slow jobs/s", 1),
+}
+"""The metric and the decimal places of each column."""
 
 
 def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[str, Any] | None) -> str:
@@ -71,6 +79,7 @@ def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[s
         "deployed": _comparison_table(DEPLOYED_COLUMNS, results),
         "application": _comparison_table(APPLICATION_COLUMNS, results),
         "applications": _applications_table(document["about"]),
+        "mixed": _mixed_table(results),
         "overview": _comparison_table(OVERVIEW_COLUMNS, results),
         "about": [_format_about(document["about"])],
         "peers": _peers_table(document["about"]),
@@ -103,6 +112,27 @@ def _applications_table(about: Mapping[str, str]) -> Iterator[str]:
         if spec.concurrent_commands > 1:
             options = f"{spec.concurrent_commands} processes with {options}"
         yield format_row([spec.label, version, spec.defaults, options, spec.guarantee])
+
+
+def _mixed_table(results: Sequence[Result]) -> Iterator[str]:
+    selected = [result for result in results if result.scenario == "mixed"]
+    if not selected:
+        yield "Not measured."
+        return
+    yield format_row(["queue", "configuration", *MIXED_COLUMNS])
+    yield "|---|---|" + "--:|" * len(MIXED_COLUMNS)
+    specs = [spec for spec in APPLICATIONS.values() if spec.advised_workers]
+    rows = [(spec.label, "default settings", f"defaults: {spec.defaults}") for spec in specs]
+    rows += [(spec.label, "as advised", f"advised: {spec.advice}") for spec in specs]
+    for label, case, configuration in rows:
+        cells = {
+            metric: Column("mixed", case, metric, digits).cell(selected, label)
+            for metric, digits in MIXED_COLUMNS.values()
+        }
+        if any(values_of(by_repetition(selected, "mixed", case, label), "% not started")):
+            cells |= {metric: f"≥ {cells[metric]}" for metric in ("p50 ms", "p95 ms")}
+        yield format_row([label, configuration, *cells.values()])
+    yield from format_errors(selected)
 
 
 def _peers_table(about: Mapping[str, str]) -> Iterator[str]:

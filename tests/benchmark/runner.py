@@ -105,6 +105,7 @@ PUBLISHED_PLANS: Final = {
         Plan("bulk", ("ours:async", "bare", *PEERS, "peers:awa"), 3, scale=0.5),
         Plan("single", ("ours:async", "bare", *PEERS), 3, scale=0.4),
         Plan("pickup", ("ours:async", "bare", *PEERS), 3, scale=0.25),
+        Plan("mixed", [f"applications:{name}" for name, spec in APPLICATIONS.items() if spec.advised_workers], 1),
         Plan("fleet", ("ours:async",), 1),
         Plan("idle", ("ours:command",), 1),
     )

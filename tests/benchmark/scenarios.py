@@ -75,6 +75,16 @@ def application(trial: Trial, concurrent: bool, remote: bool = False) -> Metrics
 
 
 @scenario(
+    "Quick jobs beside slow ones, with the waiting time of the quick jobs",
+    kinds={"application"},
+    metrics={"quick jobs/s": 1, "p50 ms": 1, "p95 ms": 1, "% not started": 0, "slow jobs/s": 1},
+    cases=[Case("default settings", advised=False), Case("as advised", advised=True)],
+)
+def mixed(trial: Trial, advised: bool) -> Metrics:
+    return comparison.measure_mix(trial, advised=advised)
+
+
+@scenario(
     "Drain of a backlog, with the best settings for each queue",
     kinds={"async", "threads", "loop", "peer"},
     metrics={"jobs/s": 0, "WAL B/job": 0, "jobs": 0},

@@ -27,9 +27,12 @@ def post_and_commit(number: int, account_id: int, reference: UUID, day: date) ->
 
 tasks: dict[str, Any]
 if os.environ[VARIANT_VARIABLE] == "plain":
-    tasks = {name: queue.task(name)(post_and_commit) for name in workload.TASK_NAMES}
+    tasks = {name: queue.task(name, **workload.if_advised(pool=name))(post_and_commit) for name in workload.TASK_NAMES}
 else:
-    tasks = {name: queue.task(name, transactional=True)(post) for name in workload.TASK_NAMES}
+    tasks = {
+        name: queue.task(name, transactional=True, **workload.if_advised(pool=name))(post)
+        for name in workload.TASK_NAMES
+    }
 
 
 def create_tables() -> None:

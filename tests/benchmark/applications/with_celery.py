@@ -19,7 +19,7 @@ def post(number: int, account_id: int, reference: UUID, day: date) -> None:
     workload.post_and_commit(engine, number, account_id, reference, day)
 
 
-tasks = {name: app.task(name=name)(post) for name in workload.TASK_NAMES}
+tasks = {name: app.task(name=name, **workload.if_advised(queue=name))(post) for name in workload.TASK_NAMES}
 
 
 def create_tables() -> None:

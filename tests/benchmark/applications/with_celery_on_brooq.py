@@ -11,14 +11,16 @@ from sqlalchemy_brooq.contrib.celery import Celery
 from tests.benchmark.applications import workload
 
 engine = workload.sync_engine()
-app = Celery("bench", queue=brooq.Queue(engine, brooq.Config.from_env()))
+app = Celery(
+    "bench", queue=brooq.Queue(engine, brooq.Config.from_env()), **workload.if_advised(queues=workload.TASK_NAMES)
+)
 
 
 def post(number: int, account_id: int, reference: UUID, day: date) -> None:
     workload.post_and_commit(engine, number, account_id, reference, day)
 
 
-tasks = {name: app.task(name=name)(post) for name in workload.TASK_NAMES}
+tasks = {name: app.task(name=name, **workload.if_advised(queue=name))(post) for name in workload.TASK_NAMES}
 queue = app.register_tasks()
 
 

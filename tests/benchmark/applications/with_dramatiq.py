@@ -20,7 +20,9 @@ def post(number: int, account_id: int, reference: str, day: str) -> None:
     workload.post_and_commit(engine, number, account_id, UUID(reference), date.fromisoformat(day))
 
 
-tasks = {name: dramatiq.actor(post, actor_name=name) for name in workload.TASK_NAMES}
+tasks = {
+    name: dramatiq.actor(post, actor_name=name, **workload.if_advised(queue_name=name)) for name in workload.TASK_NAMES
+}
 
 
 def create_tables() -> None:

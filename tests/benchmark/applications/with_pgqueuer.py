@@ -18,7 +18,7 @@ from pgqueuer.db import AsyncpgDriver
 from pgqueuer.models import Job
 from pgqueuer.queries import Queries
 
-from tests.benchmark.applications import workload
+from tests.benchmark.applications import CONCURRENCY, CORES, SLOW, workload
 
 engine = workload.async_engine("asyncpg")
 
@@ -34,7 +34,8 @@ async def create_worker() -> AsyncIterator[Any]:
     async with _connect() as driver:
         worker = PgQueuer(driver)
         for name in workload.TASK_NAMES:
-            worker.entrypoint(name)(post)
+            options = workload.if_advised(concurrency_limit=CONCURRENCY // CORES) if name == SLOW else {}
+            worker.entrypoint(name, **options)(post)
         yield worker
 
 

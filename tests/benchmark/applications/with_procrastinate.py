@@ -18,7 +18,7 @@ async def post(number: int, account_id: int, reference: str, day: str) -> None:
     await workload.post_and_commit_async(engine, number, account_id, UUID(reference), date.fromisoformat(day))
 
 
-tasks = {name: app.task(name=name)(post) for name in workload.TASK_NAMES}
+tasks = {name: app.task(name=name, **workload.if_advised(queue=name))(post) for name in workload.TASK_NAMES}
 
 
 def create_tables() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import time
@@ -14,10 +15,11 @@ from sqlalchemy import URL, Engine, ForeignKey, create_engine, make_url
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from tests.benchmark.applications import CONCURRENCY, DATABASE_VARIABLE, TASKS
+from tests.benchmark.applications import CONCURRENCY, DATABASE_VARIABLE, MIX_VARIABLE, MIXED_TASKS, TASKS, mixed_task
 
 ACCOUNTS: Final = 1_000
-TASK_NAMES: Final = tuple(f"task_{number}" for number in range(TASKS))
+MIX: Final = os.environ.get(MIX_VARIABLE)
+TASK_NAMES: Final = tuple(MIXED_TASKS) if MIX else tuple(f"task_{number}" for number in range(TASKS))
 _CUMULATIVE_WEIGHTS: Final = tuple(accumulate(1 / rank for rank in range(1, TASKS + 1)))
 """Zipf's law: the busiest task gets 17% of the jobs, and the ten busiest get half."""
 
@@ -56,7 +58,14 @@ class Arguments(TypedDict):
 
 
 def task_name(number: int) -> str:
+    if MIX:
+        return mixed_task(number)
     return random.Random(number).choices(TASK_NAMES, cum_weights=_CUMULATIVE_WEIGHTS)[0]
+
+
+def if_advised(**options: Any) -> dict[str, Any]:
+    """Return *options* if the queue runs as it advises for quick and slow jobs, and otherwise none."""
+    return options if MIX == "advised" else {}
 
 
 def arguments(number: int) -> Arguments:
@@ -96,6 +105,8 @@ def create_tables() -> None:
 def post(session: Session, number: int, account_id: int, reference: UUID, day: date) -> None:
     """Read one row and insert another."""
     started_at = time.monotonic()
+    if MIX:
+        time.sleep(MIXED_TASKS[mixed_task(number)])
     session.add(_entry(session.get_one(Account, account_id), number, reference, day, started_at))
 
 
@@ -107,6 +118,8 @@ def post_and_commit(engine: Engine, number: int, account_id: int, reference: UUI
 async def post_and_commit_async(engine: AsyncEngine, number: int, account_id: int, reference: UUID, day: date) -> None:
     async with AsyncSession(engine) as session, session.begin():
         started_at = time.monotonic()
+        if MIX:
+            await asyncio.sleep(MIXED_TASKS[mixed_task(number)])
         session.add(_entry(await session.get_one(Account, account_id), number, reference, day, started_at))
 
 

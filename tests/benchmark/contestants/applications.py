@@ -13,7 +13,7 @@ from types import ModuleType
 from typing import Final, cast
 
 from tests.benchmark import applications
-from tests.benchmark.applications import CONCURRENCY, CORES, DATABASE_VARIABLE, VARIANT_VARIABLE
+from tests.benchmark.applications import CONCURRENCY, CORES, DATABASE_VARIABLE, QUICK, SLOW, VARIANT_VARIABLE
 from tests.benchmark.contestants import Contestant, Kind, Parent
 from tests.benchmark.environments import Environment
 from tests.benchmark.tasks import CreateTables, EnqueueSingle, Progress
@@ -43,12 +43,18 @@ class ApplicationSpec:
     concurrent_commands: int = 1
     """How often the command is started with `concurrent_options`."""
     has_pickup: bool = True
+    advised_workers: tuple[str, ...] = ()
+    """The options of each worker command, as the queue's documentation advises for quick and slow jobs."""
+    advice: str = ""
+    """A description of that configuration, for the documentation."""
 
 
 _BROOQ: Final = "sqlalchemy_brooq run {module}:queue --listen off --log-level warning"
 _PER_PROCESS: Final = CONCURRENCY // CORES
 _BROOQ_OPTIONS: Final = f"--workers {_PER_PROCESS}"
 """For one command per core. With ``--processes``, the second process would load while the first is being timed."""
+_BROOQ_POOLS: Final = tuple(f"--pool {name} {_BROOQ_OPTIONS}" for name in (QUICK, SLOW))
+_BROOQ_ADVICE: Final = f"a pool and a worker per task, with `{_BROOQ_OPTIONS}`"
 _EXACTLY_ONCE: Final = "The job's writes and its outcome are one commit, so they happen exactly once."
 _AT_LEAST_ONCE: Final = "At least once: a crash after the job's commit repeats it."
 
@@ -72,6 +78,8 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "1 process with 2 threads",
         _EXACTLY_ONCE,
         concurrent_commands=CORES,
+        advised_workers=_BROOQ_POOLS,
+        advice=_BROOQ_ADVICE,
     ),
     "brooq-plain": ApplicationSpec(
         "brooq, own session",
@@ -83,6 +91,8 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         _AT_LEAST_ONCE,
         variant="plain",
         concurrent_commands=CORES,
+        advised_workers=_BROOQ_POOLS,
+        advice=_BROOQ_ADVICE,
     ),
     "pgqueuer": ApplicationSpec(
         "PgQueuer",
@@ -94,6 +104,8 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         _AT_LEAST_ONCE,
         ("pgqueuer[asyncpg]==1.6.0", "asyncpg==0.32.0"),
         concurrent_commands=CORES,
+        advised_workers=("",),  # "Performance tuning" has no advice for a mix, except for a limit per entrypoint
+        advice=f"1 process, with `concurrency_limit={_PER_PROCESS}` for the slow task",
     ),
     "procrastinate": ApplicationSpec(
         "Procrastinate",
@@ -106,6 +118,9 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         ("procrastinate==3.10.0",),
         jobs=800,
         concurrent_commands=CORES,
+        # The guide to periodic tasks suggests queues, so that long tasks do not delay short ones.
+        advised_workers=tuple(f"--queues {name} --concurrency {_PER_PROCESS}" for name in (QUICK, SLOW)),
+        advice=f"a queue and a worker per task, with `--concurrency {_PER_PROCESS}`",
     ),
     "celery": ApplicationSpec(
         "Celery, Redis",
@@ -117,6 +132,12 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "A job is acknowledged before it runs, so a crash loses it. No result is stored.",
         ("celery[redis]==5.7.0",),
         uses_redis=True,
+        # "Optimizing", section "Prefetch Limits"
+        advised_workers=tuple(
+            f"--queues {name} --hostname {name} --concurrency {_PER_PROCESS} --prefetch-multiplier {multiplier}"
+            for name, multiplier in ((QUICK, 64), (SLOW, 1))
+        ),
+        advice=f"a queue and a worker per task, with `--concurrency {_PER_PROCESS}`; prefetch multipliers 64 and 1",
     ),
     "celery-brooq": ApplicationSpec(
         "Celery tasks on brooq",
@@ -128,6 +149,8 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "A task that has started does not run again: after a crash, its job is `dead`. No result is stored.",
         jobs=1_200,
         concurrent_commands=CORES,
+        advised_workers=_BROOQ_POOLS,
+        advice=f"a queue and a worker per task, with `{_BROOQ_OPTIONS}`",
     ),
     "dramatiq": ApplicationSpec(
         "Dramatiq, Redis",
@@ -139,6 +162,9 @@ APPLICATIONS: Final[Mapping[str, ApplicationSpec]] = {
         "At least once, as long as Redis keeps the job. No result is stored.",
         ("dramatiq[redis]==2.2.1",),
         uses_redis=True,
+        # "Cookbook", section "Binding Worker Groups to Queues"
+        advised_workers=tuple(f"--queues {name} --processes 1 --threads {_PER_PROCESS}" for name in (QUICK, SLOW)),
+        advice=f"a queue and a worker per task, with `--processes 1 --threads {_PER_PROCESS}`",
     ),
 }
 
@@ -169,9 +195,8 @@ class Application:
         self._environment.python()
         return {package: self._environment.versions()[package]}
 
-    def worker_command(self, *, concurrent: bool) -> list[str]:
-        options = self.application.concurrent_options.split() if concurrent else []
-        return [self.python, "-m", *self.application.command.format(module=self._module).split(), *options]
+    def worker_command(self, options: str) -> list[str]:
+        return [self.python, "-m", *self.application.command.format(module=self._module).split(), *options.split()]
 
     def variables(self, url: str) -> dict[str, str]:
         return {DATABASE_VARIABLE: url, VARIANT_VARIABLE: self.application.variant}
