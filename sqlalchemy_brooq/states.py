@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from datetime import datetime
 from enum import StrEnum
@@ -64,6 +65,8 @@ CANCELABLE: Final = TRANSITIONS[Event.CANCELED][0]
 PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
 """The maximum length of a topic or a key."""
+TOPIC_PATTERN: Final = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
+TOPIC_RULE: Final = f"1 to {MAX_NAME_LENGTH} characters of a-z 0-9 . - _ and start with a letter or digit"
 MAX_ERROR_LENGTH: Final = 4_000
 """The maximum length of ``last_error``, a stored traceback or a progress message."""
 SUSPICIOUS_REQUEUES: Final = 3

@@ -10,30 +10,26 @@ from uuid import UUID
 
 from sqlalchemy_brooq.errors import InvalidJob, mark_misuse
 from sqlalchemy_brooq.models.topics import TopicLike, topic_of
-from sqlalchemy_brooq.states import MAX_NAME_LENGTH, PRIORITIES
+from sqlalchemy_brooq.states import MAX_NAME_LENGTH, PRIORITIES, TOPIC_PATTERN, TOPIC_RULE
 from sqlalchemy_brooq.util import short_repr
 from sqlalchemy_brooq.util.durations import MAX_DURATION, parse_duration
 
 UNSTORABLE_CHARACTER: Final = re.compile(r"[\x00\ud800-\udfff]")
 """Matches NUL and lone surrogates, which PostgreSQL cannot store."""
 
-_TOPIC_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9._-]*")
 _MAX_HEADER_CHARS: Final = 8192
 
 
 def validate_topic(topic: TopicLike) -> str:
     """Return *topic*, or the topic of a task, as a plain ``str``; or raise `InvalidJob`."""
     topic = topic_of(topic)
-    if isinstance(topic, str) and len(topic) <= MAX_NAME_LENGTH and _TOPIC_PATTERN.fullmatch(topic):
+    if isinstance(topic, str) and TOPIC_PATTERN.fullmatch(topic):
         return str.__str__(topic)  # drivers treat a StrEnum differently
     if callable(topic):
         name = getattr(topic, "__name__", "a function")
         raise InvalidJob(f"topic must be a string or a task, got {name}: decorate it with @queue.task")
     length = f" ({len(topic)} characters)" if isinstance(topic, str) and len(topic) > MAX_NAME_LENGTH else ""
-    raise InvalidJob(
-        f"topic must be 1 to {MAX_NAME_LENGTH} characters of a-z 0-9 . - _ and start with a letter or digit,"
-        f" got {short_repr(topic)}{length}"
-    )
+    raise InvalidJob(f"topic must be {TOPIC_RULE}, got {short_repr(topic)}{length}")
 
 
 def validate_on_failure(hook: TopicLike | None) -> str | None:

@@ -23,7 +23,7 @@ from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.models.outcomes import Outcome
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.worker import worker
-from sqlalchemy_brooq.worker.claiming import keyrotation, limits, planner, search
+from sqlalchemy_brooq.worker.claiming import keyrotation, limiter, limits, planner, search
 from sqlalchemy_brooq.worker.claiming.timing import TimeBudget
 from sqlalchemy_brooq.worker.execution import steprecords
 from sqlalchemy_brooq.worker.services import dispatcher, leases
@@ -114,9 +114,10 @@ class Harness:
         monkeypatch.setattr(dispatcher, "SETTLE_DELAY", 0.0)
         monkeypatch.setattr(keyrotation, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(limits, "time", SimpleNamespace(monotonic=self.clock))
+        monkeypatch.setattr(limiter, "time", SimpleNamespace(monotonic=self.clock))
         monkeypatch.setattr(leases, "time", SimpleNamespace(monotonic=lambda: self.started + self.heartbeat_elapsed))
         monkeypatch.setattr(limits_sql, "_IDLE_TIMEOUT", "0")  # on a busy machine, a step would look frozen
-        monkeypatch.setattr(limits, "LOCK_TOPIC", limits_sql.lock_topic())
+        monkeypatch.setattr(limiter, "LOCK_TOPIC", limits_sql.lock_topic())
         # Otherwise a job could become due in the middle of a step.
         monkeypatch.setattr(steprecords, "_OPEN_SENDER_DELAY", timedelta(hours=1))
 

@@ -106,6 +106,7 @@ SECOND: Final = literal_column("interval '1 second'", Interval())
 JOB_ID: Final = bindparam("job_id", type_=Uuid())
 WORKER: Final = bindparam("worker", type_=Text())
 LEASE: Final = bindparam("lease", type_=Interval())
+_LIMIT_OF: Final = select(cast(bindparam("limit_of", "{}", type_=Text()), JSONB)).scalar_subquery()  # parsed only once
 _BY: Final = cast(bindparam("by", None, type_=Text()), Text)
 _REASON: Final = cast(bindparam("reason", None, type_=Text()), Text)
 
@@ -293,6 +294,14 @@ def distinct_topics(indexed: ColumnElement[bool], name: str = "topics") -> CTE:
     topics = select(first.scalar_subquery().label("topic")).cte(name, recursive=True)
     following = first.where(JOB.c.topic > topics.c.topic).scalar_subquery()
     return topics.union_all(select(following).where(topics.c.topic.is_not(None)))
+
+
+def topic_group(topic: ColumnElement[str]) -> ColumnElement[str]:
+    """Return the name of the `Limit` with which *topic* is counted, or else *topic* itself.
+
+    The optional parameter ``limit_of`` has the text of a JSON object that maps topics to such names.
+    """
+    return func.coalesce(func.jsonb_extract_path_text(_LIMIT_OF, topic), topic)
 
 
 def to_seconds(time: ColumnElement[Any]) -> ColumnElement[float]:

@@ -29,6 +29,7 @@ from sqlalchemy_brooq.db.sql.common import (
     processing,
     skip_locked,
     state_literal,
+    topic_group,
     update_keeping_timestamp,
 )
 from sqlalchemy_brooq.models import HOLD, JOB, KEY, STEP, WAIT
@@ -50,16 +51,20 @@ def existing_jobs() -> AnySelect:
 def older_blocking_jobs() -> AnySelect:
     """Select unfinished jobs from before the test that may keep a ready job of the test from starting under a limit.
 
-    Returns (topic, id, is_running, has_same_key), with one example ``id`` for each combination of the other columns.
+    Returns (topic, id, is_running, has_same_key, has_same_topic), with one example ``id`` for each combination of the
+    other columns. The jobs of topics that share a `Limit` are compared too; see `topic_group`.
     """
     older = JOB.alias("older_job")
     is_running = (older.c.state == state_literal(JobState.PROCESSING)).label("is_running")
     has_same_key = older.c.concurrency_key.is_not_distinct_from(JOB.c.concurrency_key).label("has_same_key")
+    traits = is_running, has_same_key, (older.c.topic == JOB.c.topic).label("has_same_topic")
     is_unfinished = older.c.state.not_in([state_literal(state) for state in sorted(TERMINAL)])
-    is_rival = and_(older.c.topic == JOB.c.topic, is_unfinished, among(older.c.id, _OLDER_IDS))
-    rivals = select(JOB.c.topic, func.min(cast(older.c.id, Text)).label("id"), is_running, has_same_key)
+    is_rival = and_(
+        topic_group(older.c.topic) == topic_group(JOB.c.topic), is_unfinished, among(older.c.id, _OLDER_IDS)
+    )
+    rivals = select(JOB.c.topic, func.min(cast(older.c.id, Text)).label("id"), *traits)
     rivals = rivals.join_from(JOB, older, is_rival).where(_is_ready(), not_paused_or_held(JOB.c.topic), NOT_OLDER)
-    return rivals.group_by(JOB.c.topic, is_running, has_same_key)
+    return rivals.group_by(JOB.c.topic, *traits)
 
 
 def older_parents() -> AnySelect:

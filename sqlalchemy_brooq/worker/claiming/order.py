@@ -62,7 +62,7 @@ class BacklogOrder:
     4. the backlog that was served longest ago, or else has the oldest job.
 
     For example, if ``a`` holds three of eight slots and ``b`` none, ``a`` gets one of the other five and ``b`` four.
-    Topics that count as one task take turns at that task's slots.
+    The members of a `Limit` count as one task, and take turns at its slots.
 
     A topic with limits needs a claim of its own. If it gets a slot, it is claimed first, for just its slots. Two rules
     keep such claims from leaving slots empty, since they are slow and often start only one job:
@@ -74,7 +74,7 @@ class BacklogOrder:
         topics: Topics to treat as having a backlog at every priority, until a claim shows otherwise.
         limited: The topics that have limits.
         prefetch: Decides how many jobs may wait for a slot. By default, none may.
-        tasks: The name of the task as which a topic counts. By default, each topic is a task.
+        tasks: The name of the `Limit` of each topic that has one. Its members count as one task.
     """
 
     def __init__(
@@ -182,8 +182,14 @@ class BacklogOrder:
 
     def begin(self, turn: Turn, request: ClaimRequest, capacity: Capacity) -> None:
         """Note that the *request* for *turn* is about to be sent."""
-        served = {branch.backlog for branch in request.branches} if request.limited else ()
-        self._next_in_line = set(turn.line).difference(served)
+        self._next_in_line = set(turn.line)
+        if request.limited is not None:
+            first = turn.backlogs[0]
+            # Its siblings wait for the same Limit, and must not get the next token or place out of turn.
+            siblings = (
+                each for each in turn.line if each.topic != first.topic and self._task(each) == self._task(first)
+            )
+            self._next_in_line.difference_update(siblings, (branch.backlog for branch in request.branches))
         self._free_slots = capacity.room()
 
     def record(self, request: ClaimRequest, claims: Sequence[Claim]) -> None:
