@@ -170,8 +170,8 @@ class Job(Base):
             total. The worker reads them from `Claim.headers`.
         expires: No attempt starts after this time, and the job is canceled instead: a ``datetime`` with a time zone,
             or a duration that is measured like *delay*.
-        concurrency_key: Groups the jobs of a topic for the handler options ``key_concurrency``, ``key_rate_limit``
-            and ``fifo``.
+        concurrency_key: Groups the jobs of a topic or a `Limit` for the options ``key_concurrency``,
+            ``key_rate_limit`` and ``fifo``.
         debounce_key: If the topic has a job with this key that was never claimed, no job is created. Instead, that
             job gets the payload, headers, start time, expiry and *on_failure* of this one.
         max_delay: A debounced job starts at most this long after it was first enqueued. By default ten times *delay*.

@@ -14,6 +14,7 @@ from tests.chaos.celery_tasks import CELERY_EVENTS, CELERY_TOPICS, CELERY_VIOLAT
 from tests.chaos.flow_control import FLOW_EVENTS, FLOW_TOPICS, FLOW_VIOLATIONS
 from tests.chaos.graphs import GRAPH_TOPIC, GRAPH_VIOLATIONS
 from tests.chaos.replays import ORDER_TOPIC, REPLAY_EVENTS, REPLAY_VIOLATIONS, UNREPLAYED_ORDERS
+from tests.chaos.shared_limit import MEMBERS, SHARED_LIMIT_EVENTS, SHARED_LIMIT_VIOLATIONS, count_exceeded_limits
 from tests.chaos.workflows import WORKFLOW_EVENTS, WORKFLOW_TOPICS, WORKFLOW_VIOLATIONS
 from tests.chaos.workload import (
     CHAINING_TOPICS,
@@ -65,9 +66,11 @@ SELECT count(*) + ({UNREPLAYED_ORDERS}) + ({UNREPLAYED_TASKS}) FROM job
 WHERE state IN ('pending', 'processing', 'failed') OR (state <> 'done' AND on_failure IS NOT NULL AND hook_id IS NULL)
 """
 PREFETCHING_CLAIMS: Final = f"(SELECT FROM lease_log WHERE change > 0 GROUP BY at HAVING count(*) > {SLOTS}) AS claims"
-FEATURE_TOPICS: Final = (*WORKFLOW_TOPICS, *FLOW_TOPICS, ORDER_TOPIC, *CELERY_TOPICS)
-FEATURE_VIOLATIONS: Final = WORKFLOW_VIOLATIONS | FLOW_VIOLATIONS | REPLAY_VIOLATIONS | CELERY_VIOLATIONS
-FEATURE_EVENTS: Final = WORKFLOW_EVENTS | FLOW_EVENTS | REPLAY_EVENTS | CELERY_EVENTS
+FEATURE_TOPICS: Final = (*WORKFLOW_TOPICS, *FLOW_TOPICS, *MEMBERS, ORDER_TOPIC, *CELERY_TOPICS)
+FEATURE_VIOLATIONS: Final = (
+    WORKFLOW_VIOLATIONS | FLOW_VIOLATIONS | SHARED_LIMIT_VIOLATIONS | REPLAY_VIOLATIONS | CELERY_VIOLATIONS
+)
+FEATURE_EVENTS: Final = WORKFLOW_EVENTS | FLOW_EVENTS | SHARED_LIMIT_EVENTS | REPLAY_EVENTS | CELERY_EVENTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +133,7 @@ class Auditor:
         follow_ups = self._column(FOLLOW_UPS_PER_JOB, follow=FOLLOW_UP_TOPIC, topics=list(CHAINING_TOPICS))
         transitions = self._rows("SELECT old, new, count(*) FROM transition GROUP BY old, new")
         limited, fifo = LeaseLog(self._engine, "limited"), LeaseLog(self._engine, "fifo")
+        members = LeaseLog(self._engine, *MEMBERS)
         peaks = limited.peak(), limited.peak(per_key=True), fifo.peak(per_key=True)
         return Audit(
             jobs=self._scalar(
@@ -153,8 +157,9 @@ class Auditor:
             invalid_transitions=sum(count for old, new, count in transitions if not _is_allowed(old, new)),
             unfenced_writes=self._scalar(UNFENCED_WRITES),
             early_requeues=self._scalar(EARLY_REQUEUES),
-            exceeded_limits=sum(map(gt, peaks, (GLOBAL_CONCURRENCY, KEY_CONCURRENCY, 1))),
-            reordered=fifo.reordered(),
+            exceeded_limits=sum(map(gt, peaks, (GLOBAL_CONCURRENCY, KEY_CONCURRENCY, 1)))
+            + count_exceeded_limits(members),
+            reordered=fifo.reordered() + members.reordered(),
             reaped=self._scalar(REAPED),
             failed=sum(count for _, new, count in transitions if new == "failed"),
             poison_attempts=self._scalar("SELECT attempts FROM job WHERE topic = :topic", topic=POISON_TOPIC),

@@ -14,6 +14,7 @@ from tests.chaos.celery_tasks import Caller
 from tests.chaos.flow_control import add_flow_jobs
 from tests.chaos.graphs import add_graph
 from tests.chaos.replays import add_order
+from tests.chaos.shared_limit import add_member_jobs
 from tests.chaos.workflows import add_workflows
 from tests.chaos.workload import jobs, troublesome_jobs
 from tests.support.host import OUTAGE_ERRORS, managed_session
@@ -68,6 +69,7 @@ class Producer:
         round_number = self.enqueued // BATCH_SIZE
         add_workflows(self._engine, round_number)
         add_flow_jobs(self._engine)
+        add_member_jobs(self._engine)
         add_order(self._engine, round_number)
         self._caller.call(round_number)
         self.enqueued = last

@@ -31,6 +31,7 @@ from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.worker.claiming.prefetch import MAX_WAIT, Prefetch
 from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from sqlalchemy_brooq.worker.store import Backlog
+from tests.chaos.shared_limit import DEFAULT_POOL_MEMBERS
 from tests.chaos.workflows import QUICK_TOPIC
 from tests.chaos.workload import POOLS, SLOTS, EngineKind, build_queue
 from tests.support.host import host_process
@@ -70,7 +71,9 @@ def run_worker(url: str, kind: EngineKind, seconds: float, version: int, identit
     try:
         with host_process(sync_engine(queue_state(queue).database.engine)):
             enable_own_loggers()  # as `brooq-worker run` does
-            options = RunOptions(pools=POOLS.get(kind))
+            # So one worker serves all members of the Limit, and each of the others serves one pool of them.
+            excluded = frozenset(DEFAULT_POOL_MEMBERS if kind == "sync" else ())
+            options = RunOptions(pools=POOLS.get(kind), excluded_topics=excluded)
             report = QueueGroup({queue_state(queue): ""}).run(options, write_identity, StopSignals())
     except (OperationalError, LifecycleError) as error:
         cause = error.__cause__ if isinstance(error, LifecycleError) else error  # with an AsyncEngine it is wrapped

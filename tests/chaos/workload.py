@@ -21,6 +21,7 @@ from tests.chaos.graphs import GRAPH_TOPIC, HOOK_TOPIC, VERDICT_DDL, run_node
 from tests.chaos.lifespans import add_lifespans
 from tests.chaos.recorder import Recorder
 from tests.chaos.replays import REPLAY_DDL, register_orders
+from tests.chaos.shared_limit import register_members
 from tests.chaos.workflows import BACKFILL_TOPIC, WORKFLOW_DDL, register_workflows
 from tests.support.host import add_host_tasks
 from tests.support.lease_log import LEASE_LOG_DDL
@@ -129,6 +130,7 @@ def build_queue(url: URL, kind: EngineKind, seconds: float, version: int) -> bro
         queue.task(CHANGED_TOPIC)(lambda n, unit: f"{n} {unit}")
     register_workflows(queue, is_async=kind == "async")
     register_flow_control(queue)
+    register_members(queue)
     register_orders(queue, recorder)
     add_host_tasks(queue)
     add_lifespans(queue, BACKFILL_TOPIC if kind in POOLS else None)

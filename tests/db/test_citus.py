@@ -357,6 +357,28 @@ def test_limits_hold_across_workers(engine: Engine, queue: brooq.Queue, make_que
     assert (count_by_state(engine), running) == ({"done": 2 * REPEATS}, {(1,)})
 
 
+def test_shared_limit(engine: Engine, queue: brooq.Queue, make_queue: MakeQueue) -> None:
+    limit = brooq.Limit("crm", fifo=True, global_concurrency=1, rate_limit="100/s", key_rate_limit="100/s")
+    done: list[int] = []
+    snoozed: set[Any] = set()
+
+    def handle(claim: Claim) -> None:
+        if claim.id not in snoozed:
+            snoozed.add(claim.id)
+            raise brooq.Snooze("20ms", hold="key" if claim.payload % 2 else "topic")
+        done.append(claim.payload)
+
+    for worker in (queue, make_queue(engine)):
+        worker.register("a", handle, limit=limit)
+        worker.register("b", handle, limit=limit)
+        worker.start()
+    for key in ("k", None):
+        done.clear()
+        add_jobs(engine, *(Job(topic, n, concurrency_key=key) for n, topic in enumerate("ab" * REPEATS)))
+        eventually(all_settled(engine))
+        assert done == list(range(2 * REPEATS))
+
+
 def test_dependencies_and_replay(engine: Engine, queue: brooq.Queue, session: Session) -> None:
     queue.register("t", lambda claim: claim.parents())
     brooq.pause(session, "t")

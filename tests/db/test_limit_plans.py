@@ -91,3 +91,28 @@ def test_keyed_claim_skips_scheduled_jobs(engine: Engine, fifo: bool) -> None:
             for mode in PLAN_CACHE_MODES:
                 plan = explain(connection, limits_sql.keyed_groups(fifo=fifo), parameters, mode)
                 assert (plan.rows, plan.buffers < 100) == (3, True), (mode, analyzed)
+
+
+@pytest.mark.parametrize("analyzed", [False, True])
+def test_selection_for_a_member_uses_indexes(engine: Engine, analyzed: bool) -> None:
+    for topic in "abt":
+        insert_jobs(engine, "pending", topic=topic, count=20_000, concurrency_key="generate_series::text")
+    ids = insert_jobs(engine, "pending", count=3, created_at="now() - interval '1 day'")
+    siblings = ["a", "b"]
+    parameters = {"topic_name": "t", "siblings": siblings, "want": 10, "shared_limit": 20, "key_limit": 1, "ids": ids}
+    parameters |= KeyRotation("t", fifo=True, siblings=siblings).search_parameters(10) | {"skip": []}
+    selections = [limits_sql.next_jobs()]
+    for fifo in (False, True):
+        selections += limits_sql.keyed_groups(fifo=fifo), limits_sql.unkeyed_groups(fifo=fifo)
+
+    with engine.begin() as connection:
+        if analyzed:
+            connection.execute(text("ANALYZE job"))
+        for mode in PLAN_CACHE_MODES:
+            unkeyed = explain(connection, limits_sql.find_unkeyed(fifo=True, shared=True), parameters, mode)
+            assert "Seq Scan" not in unkeyed.scans, mode
+        connection.execute(configure_transaction(idle_timeout="0"))
+        for index, statement in enumerate(selections):
+            for mode in PLAN_CACHE_MODES:
+                plan = explain(connection, statement, parameters, mode)
+                assert ("Seq Scan" in plan.scans, plan.buffers < 20_000) == (False, True), (index, mode)

@@ -19,6 +19,7 @@ from sqlalchemy_brooq.db.schema import schema_state
 from tests.support.alembic_projects import NEWEST, Project
 from tests.support.catalogs import run_sql
 from tests.support.commands import COMMAND, RunningWorker, render_url
+from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.processes import ROOT
 from tests.support.queues import add_jobs, count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
@@ -26,7 +27,7 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 pytestmark = pytest.mark.slow
 
 
-RELEASES: Final = {"0.1.0": "972de40", "0.4.0": "e8eda290"}
+RELEASES: Final = {"0.1.0": "972de40", "0.4.0": "e8eda290", "0.5.0": "ccd19cc2"}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
 import contextlib, itertools, os, pathlib, signal, time
@@ -85,6 +86,22 @@ if __name__ == "__main__":
             session.add(brooq.Job("child", depends_on=[brooq.Job("parent", idempotency_key=f"{VERSION}-{n}")]))
             session.add_all([brooq.Job("ordered", concurrency_key=str(n % 3)), brooq.Job("stepped", expires="1h")])
             session.execute(text("INSERT INTO round VALUES (:version)"), {"version": VERSION})
+"""
+MOVING_TASK: Final = """
+import pathlib, time
+
+import sqlalchemy_brooq as brooq
+
+queue = brooq.Queue(config=brooq.Config(workers=8, poll_interval="50ms"))
+HAS_LIMIT = hasattr(brooq, "Limit")
+assert HAS_LIMIT == (pathlib.Path.cwd().name == "new")
+options = {"limit": brooq.Limit("crm", global_concurrency=3)} if HAS_LIMIT else {"global_concurrency": 3}
+
+
+@queue.task(**options)
+def t() -> str:
+    time.sleep(0.005)
+    return pathlib.Path.cwd().name
 """
 
 
@@ -204,3 +221,26 @@ def test_waiting_jobs_run_after_an_upgrade(deployment: Deployment, empty_engine:
     deployment.upgrade_schema()
 
     deployment.check_each_job_ran_once(deployment.start_worker("new"))
+
+
+def test_concurrency_holds_while_a_task_moves_into_a_limit(engine: Engine, tmp_path: Path) -> None:
+    extract_release("0.5.0", tmp_path)
+    run_sql(engine, LEASE_LOG_DDL)
+    with ExitStack() as processes:
+        for name, library in [("old", tmp_path), ("new", ROOT)]:
+            (directory := tmp_path / name).mkdir()
+            (directory / "app.py").write_text(MOVING_TASK)
+            variables = {"DATABASE_URL": render_url(engine.url), "PYTHONPATH": str(library)}
+            worker = RunningWorker(
+                "app:queue", "--listen=off", cwd=directory, stdout=None, command=(*COMMAND, "run"), **variables
+            )
+            processes.enter_context(worker).announcement()
+
+        def have_competed() -> bool:
+            if count_rows(engine, "job WHERE state = 'pending'") < 100:
+                add_jobs(engine, *(Job("t") for _ in range(200)))
+            return all(count_rows(engine, f"job WHERE result = '\"{name}\"'") > 200 for name in ("old", "new"))
+
+        eventually(have_competed)
+
+    assert LeaseLog(engine).peak() == 3

@@ -214,6 +214,25 @@ def test_parent_of_referenced_job_keeps_its_order(shop: Engine, session: Session
     assert list(session.scalars(select(Job.payload).filter_by(topic="fifo").order_by(Job.created_at))) == [0, 1]
 
 
+def test_referenced_job_does_not_overtake_its_key_in_another_topic(shop: Engine, session: Session) -> None:
+    """The topics may share a Limit."""
+    jobs = [Job(topic, concurrency_key="c", idempotency_key=topic) for topic in ("create", "delete")]
+    session.add_all([*jobs, Order(job=jobs[1])])
+    session.flush()
+
+    assert list(session.scalars(select(Job.topic).order_by(Job.created_at))) == ["create", "delete"]
+
+
+@pytest.mark.extended
+def test_job_without_a_key_does_not_overtake_a_child_in_another_topic(engine: Engine) -> None:
+    parent = Job("parent", concurrency_key="k")
+
+    add_jobs(engine, parent, Job("create", depends_on=[parent]), Job("delete"))
+
+    ordered = sorted(committed_jobs(engine), key=lambda job: (job.created_at, job.id))
+    assert [job.topic for job in ordered] == ["parent", "create", "delete"]
+
+
 @pytest.mark.extended
 def test_child_can_have_id_of_referenced_duplicate(shop: Engine, session: Session) -> None:
     (stored,) = add_jobs(shop, Job("t", idempotency_key="k"))

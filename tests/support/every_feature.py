@@ -29,6 +29,7 @@ if schema := os.environ.get("SCHEMA"):
 engine = sa.create_engine(URL, connect_args={"prepare_threshold": None})
 config = brooq.Config(workers=6, wakeup="poll", poll_interval="50ms")
 queue = brooq.Queue(engine, config)
+shared = brooq.Limit("shared", fifo=True, global_concurrency=2, rate_limit="100/s", key_rate_limit="100/s")
 
 
 @queue.task
@@ -71,6 +72,16 @@ def ordered(session: Session, position: int) -> int:
 @queue.task(global_concurrency=2, key_concurrency=1, rate_limit="100/s")
 def limited() -> None:
     brooq.current_claim().chain(total.using(depends_on=[echo.job(5)]).job())
+
+
+@queue.task(limit=shared)
+def opened() -> None:
+    pass
+
+
+@queue.task(limit=shared)
+def closed() -> list[str]:
+    return [job.state for job in jobs_of("opened")]
 
 
 @queue.task
@@ -132,6 +143,7 @@ def check_test_helpers() -> None:
 
 def check_burst() -> None:
     add_jobs(engine, *workload())
+    add_jobs(engine, *(task.using(concurrency_key="key").job() for task in (opened, closed)))
     command("pause", "limited")
     assert "1000/s" in command("limit", "echo", "--rate", "1000/s", "--concurrency", "3")
 
@@ -142,6 +154,7 @@ def check_burst() -> None:
     assert {job.result or job.state for job in jobs_of("echo")} == {3, 10, "canceled"}
     assert {job.result or job.state for job in jobs_of("total")} == {11, "canceled"}
     assert [(job.result, job.payload) for job in jobs_of("ordered")] == [(0, {}), (1, {}), (2, {})]
+    assert [job.result for job in jobs_of("closed")] == [["done"]]
     assert [job.result for job in jobs_of("hook")] == ["dead"]
     assert [job.attempts for job in jobs_of("limited")] == [0, 0]
     assert "paused" in command("show", str(jobs_of("limited")[0].id))

@@ -23,12 +23,12 @@ CREATE TRIGGER log_lease AFTER UPDATE ON job FOR EACH ROW
 
 
 class LeaseLog:
-    """The log of one topic. A claim comes after every end of a lease that it could see."""
+    """The log of some topics, by default ``t``. A claim comes after every end of a lease that it could see."""
 
-    def __init__(self, engine: Engine, topic: str = "t") -> None:
+    def __init__(self, engine: Engine, *topics: str) -> None:
         with engine.connect() as connection:
-            query = text("SELECT * FROM lease_log WHERE topic = :topic ORDER BY position")
-            self._rows = connection.execute(query, {"topic": topic}).all()
+            query = text("SELECT * FROM lease_log WHERE topic = ANY(:topics) ORDER BY position")
+            self._rows = connection.execute(query, {"topics": list(topics) or ["t"]}).all()
         self.claims = [row for row in self._rows if row.change > 0]
 
     def of_key(self, key: str | None) -> Self:

@@ -248,3 +248,13 @@ def test_key_hold_without_a_keyed_limit_is_a_snooze(
     assert not brooq.resume(session, "t")
     (warning,) = (record for record in caplog.records if record.levelname == "WARNING")
     assert "key_rate_limit" in warning.getMessage()
+
+
+def test_members_of_a_limit_share_their_order(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    for topic in "abc":
+        queue.register(topic, lambda _: None, limit=brooq.Limit("crm", fifo=True, rate_limit="1/h"))
+    session.add_all(brooq.Job(topic, concurrency_key="k") for topic in "bbabca")
+
+    assert [record.topic for record in testing.drain(session, queue, topics=["a", "b"])] == list("bbab")
+    assert [record.topic for record in testing.drain(session, queue)] == list("ca")

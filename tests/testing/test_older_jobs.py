@@ -86,6 +86,21 @@ def test_drain_warns_of_older_jobs_that_block(
         assert f"a job of {topic} is blocked by job {job_id}" in caplog.text
 
 
+def test_drain_warns_of_an_older_job_of_a_sibling(
+    engine: Engine, queue: brooq.Queue, caplog: pytest.LogCaptureFixture
+) -> None:
+    limit = brooq.Limit("crm", fifo=True)
+    older = commit(engine, Job("create", concurrency_key="k"))
+    for topic in ("create", "delete"):
+        queue.register(topic, lambda claim: None, limit=limit)
+
+    with rolled_back(queue) as session:
+        session.add(Job("delete", concurrency_key="k"))
+        assert drain(session, queue) == []
+
+    assert f"a job of delete is blocked by job {older}" in caplog.text
+
+
 def test_tables_may_be_missing(empty_engine: Engine) -> None:
     with rolled_back(brooq.Queue(empty_engine)) as session:
         assert session.scalar(text("SELECT 1")) == 1

@@ -143,3 +143,14 @@ def revision(operations: Operations) -> None:
     brooq.migrations.upgrade(op, to="brooq0003", since="base" if op.get_context().as_sql else None)
     brooq.migrations.downgrade(op, to="base", since="brooq0003")
     brooq.migrations.upgrade(operations, to="brooq0003")
+
+
+def shared_limit(queue: brooq.Queue, options: brooq.LimitKeywords) -> None:
+    crm = brooq.Limit("crm", rate_limit="10/s", fifo=True)
+    assert_type(brooq.Limit("other", **options).name, str)
+
+    @queue.task(limit=crm, concurrency_key="{account}")
+    def create_contact(account: str) -> None: ...
+
+    @queue.handler("delete_contact", limit=crm)
+    def delete_contact(claim: brooq.Claim) -> None: ...

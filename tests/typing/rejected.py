@@ -61,3 +61,6 @@ def invalid_calls(queue: brooq.Queue) -> None:
     brooq.Config(wakeup="notify")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     brooq.Config(lease=30)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     brooq.Config(worker=4)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    brooq.Limit("crm", max_attempts=3)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    brooq.Limit("crm", rate_limit=10)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    queue.handler("t", limit="crm")  # type: ignore[call-overload]  # pyright: ignore[reportCallIssue, reportArgumentType]
