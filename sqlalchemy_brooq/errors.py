@@ -206,7 +206,8 @@ class Snooze(Signal):
         hold: Also keep all workers from claiming other jobs for that long, as after an HTTP 429: those with the same
             ``concurrency_key`` for ``"key"``, or all of the ``"topic"``. Running jobs continue, and `resume` ends the
             hold early. ``"key"`` needs ``key_rate_limit``, ``key_concurrency`` or ``fifo``; otherwise only this job
-            waits, and the worker logs a warning.
+            waits, and the worker logs a warning. A hold covers all members of a `Limit`; one on a key does so if
+            the `Limit` limits keys.
 
     Raises:
         ValueError: *delay* is not a duration, is negative, or is longer than a century; or *hold* is invalid.
