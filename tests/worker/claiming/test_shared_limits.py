@@ -159,16 +159,15 @@ def test_busy_member_gives_way_to_another_pool(
             claim.chain(brooq.Job("a", concurrency_key="k"))
 
     monkeypatch.setattr(limits, "TURN_TIME", 0.2)
-    monkeypatch.setattr(limits, "HANDOVER_TIME", 3_600)
+    monkeypatch.setattr(limits, "CHECK_INTERVAL", 3_600)  # so the other worker has to be notified
+    start_pool(limit, "b", work, poll_interval="1h")
     add(engine, "a", 5, concurrency_key="k")
     start_pool(limit, "a", work)
     eventually(lambda: claimed(engine))
 
-    add(engine, "b", concurrency_key="k")
+    add(engine, "b", 3, concurrency_key="k")
 
-    eventually(lambda: "processing" not in count_by_state(engine) and await_idle(engine))
-    start_pool(limit, "b", work)
-    eventually(lambda: claimed(engine).endswith("b"))
+    eventually(lambda: claimed(engine).count("b") == 3)
 
 
 def await_idle(engine: Engine) -> bool:

@@ -10,6 +10,7 @@ import pytest
 from sqlalchemy import Engine, create_engine
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic
 from tests.support.limited_topics import SEARCH, execute
 from tests.support.queues import MakeQueue
 from tests.support.recording import await_statements
@@ -116,6 +117,20 @@ def test_spare_slot_needs_a_connection_in_the_pool(engine: Engine, make_queue: M
             handlers.assert_stay_at(small, hang=2)
 
         handlers.wait_for(hang=2, email=1)
+
+
+@extended
+def test_spare_slot_does_not_wait_for_the_lock_of_an_overdue_task(
+    engine: Engine, make_queue: MakeQueue, handlers: Handlers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add(engine, "hang", 5, priority=1)
+    handlers.start(make_queue(engine, workers=2), hang=OVERDUE | {"global_concurrency": 9}, email={})
+    handlers.wait_for(hang=2)
+    monkeypatch.setattr(LimitedTopic, "awaits_lock", True)
+
+    add(engine, "email")
+
+    handlers.wait_for(hang=2, email=1)
 
 
 @extended
