@@ -426,3 +426,36 @@ def test_serializer_may_return_bytes(database_url: URL, make_queue: MakeQueue) -
 
     assert [row.result for row in committed_jobs(engine)] == [["é"]] * 101
     engine.dispose()
+
+
+@pytest.mark.parametrize(
+    "keywords",
+    [{}, *(pytest.param(each, marks=pytest.mark.extended) for each in ({"debounce_key": "k"}, {"after": True}))],
+    ids=["plain", "debounced", "child"],
+)
+def test_enqueue_compiles_nothing_after_the_first(engine: Engine, keywords: dict[str, Any]) -> None:
+    compiled: list[str] = []
+
+    @event.listens_for(engine, "before_cursor_execute", named=True)
+    def record(statement: str, context: Any, **_: Any) -> None:
+        if context.cache_hit is not engine.dialect.CACHE_HIT:
+            compiled.append(statement)
+
+    for _ in range(2):
+        compiled.clear()
+        with Session(engine) as session, session.begin():
+            session.add(Job("t", **({"after": [Job("parent")]} if "after" in keywords else keywords)))
+
+    assert compiled == []
+
+
+def test_single_job_is_inserted_with_values(engine: Engine) -> None:
+    """Citus commits an ``INSERT ... SELECT`` in two phases."""
+    statements: list[str] = []
+    event.listen(engine, "before_cursor_execute", lambda *arguments: statements.append(arguments[2]))
+
+    with Session(engine) as session, session.begin():
+        session.add(Job("t", delay="1m", unique_key="k"))
+
+    (insert,) = (each for each in statements if each.startswith("INSERT"))
+    assert "SELECT" not in insert

@@ -23,8 +23,9 @@ from sqlalchemy import (
     true,
     update,
 )
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB, array
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB, Insert, array
 from sqlalchemy.engine import Dialect
+from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.expression import CTE, ColumnClause, ColumnElement, Executable, FromClause, Select, TableValuedAlias
 from sqlalchemy.types import BigInteger, DateTime, Double, Integer, Interval, Text, TypeDecorator, TypeEngine, Uuid
 
@@ -490,3 +491,21 @@ def set_lock_timeout(*, local: bool = True) -> Executable:
     """
     before = func.current_setting("lock_timeout").label("before")
     return select(before, func.set_config("lock_timeout", bindparam("limit", type_=Text), local))
+
+
+class CachedInsert(Insert):
+    """An INSERT with ``ON CONFLICT DO NOTHING``, or with the clause that a subclass adds.
+
+    SQLAlchemy 2.0 compiles a statement with such a clause for every execution. So it is only added during compilation.
+    """
+
+    inherit_cache = True
+
+    def with_conflict_clause(self) -> Insert:
+        """Return the complete statement. The clause is not in the cache key, so it may depend only on the class."""
+        return self.on_conflict_do_nothing()
+
+
+@compiles(CachedInsert)
+def _compile_cached_insert(element: CachedInsert, compiler: Any, **options: Any) -> str:
+    return str(compiler.visit_insert(element.with_conflict_clause(), **options))

@@ -42,6 +42,7 @@ from sqlalchemy_brooq.db.sql.common import (
     TIMESTAMP,
     UUID_ARRAY,
     AnySelect,
+    CachedInsert,
     PackedArray,
     among,
     blocked,
@@ -118,7 +119,7 @@ def with_edges(insert_jobs: Insert, edges: AnySelect) -> AnySelect:
     """
     jobs = insert_jobs.cte("inserted")
     rows = edges.where(among(edges.selected_columns[0], select(jobs.c.id)))
-    return select(jobs).add_cte(insert(DEPENDENCY).from_select(list(_EDGE), rows).on_conflict_do_nothing().cte("edges"))
+    return select(jobs).add_cte(CachedInsert(DEPENDENCY).from_select(list(_EDGE), rows).cte("edges"))
 
 
 @cache

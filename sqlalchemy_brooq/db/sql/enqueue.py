@@ -6,7 +6,7 @@ does not depend on their number.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from functools import cache
 from typing import Any, Final
 
@@ -14,7 +14,7 @@ import sqlalchemy as sa
 from sqlalchemy import ColumnElement, Executable, Insert, Text, Uuid, cast, column, func, select
 from sqlalchemy import bindparam as bind
 from sqlalchemy.dialects import postgresql
-from sqlalchemy.dialects.postgresql import ARRAY, JSONB, OID, insert
+from sqlalchemy.dialects.postgresql import ARRAY, JSONB, OID
 from sqlalchemy.sql.selectable import TableValuedAlias
 
 from sqlalchemy_brooq.db.sql.common import (
@@ -26,7 +26,7 @@ from sqlalchemy_brooq.db.sql.common import (
     TOPIC_ARRAY,
     UTC_ZONE,
     UUID_ARRAY,
-    AnySelect,
+    CachedInsert,
     cancel_attributed,
     holds_unique_key,
     in_states,
@@ -70,6 +70,8 @@ NOTIFY_LOCK_TIMEOUT: Final = "100ms"
 _TABLE_OID: Final = sa.literal_column("tableoid", OID).label("table_oid")
 _TIMESTAMPS: Final = (JOB.c.available_at, JOB.c.created_at, JOB.c.updated_at, JOB.c.expires_at)
 _STATEMENT_TIME: Final = func.statement_timestamp(type_=TIMESTAMP)
+_MAX_DELAY: Final = cast(bind("max_delay", type_=sa.Interval, literal_execute=True), sa.Interval)
+"""A literal, because Citus does not pass on parameters in ON CONFLICT."""
 LOOKUP_KEYS: Final = ("idempotency_key", "unique_key")
 """The keys that make an insert skip a duplicate, and by which `find_jobs` finds the existing row."""
 
@@ -82,8 +84,8 @@ def insert_job(*names: str, timestamps: bool) -> Insert:
         names: The parameters: entries of `PARAMETER_TYPES`, or other columns.
         timestamps: As for `insert_jobs`. Both statements return the same columns.
     """
-    values = _single_job_values(names)
-    return _insert(values, select(*values.values()), timestamps=timestamps)
+    # With INSERT ... SELECT, Citus would pull the row to the coordinator, and commit it in two phases.
+    return _returning_new(CachedInsert(JOB).values(_single_job_values(names)).inline(), timestamps=timestamps)
 
 
 @cache
@@ -96,19 +98,23 @@ def debounce_job(*names: str) -> Executable:
     Parameters: those of `insert_job`; ``max_delay``; and ``is_new``, true if the `Job` was never enqueued before.
     """
     values = _single_job_values(names)
-    # A literal, because Citus does not pass on parameters in ON CONFLICT.
-    max_delay = cast(bind("max_delay", type_=sa.Interval, literal_execute=True), sa.Interval)
-    values["available_at"] = func.least(values.get("available_at", func.now()), _add(_STATEMENT_TIME, max_delay))
+    values["available_at"] = func.least(values.get("available_at", func.now()), _add(_STATEMENT_TIME, _MAX_DELAY))
     # A new job's ID cannot exist yet. Under SERIALIZABLE, looking it up anyway would put a predicate lock on the index
     # page into which all other producers insert.
     skip_lookup = bind("is_new", type_=sa.Boolean) & _has_isolation("serializable")
     row = select(*values.values()).where(skip_lookup | ~sa.exists().where(JOB.c.id == values["id"]))
-    statement = insert(JOB).from_select(list(values), materialized(row), include_defaults=False)
-    changes: dict[str, Any] = {name: statement.excluded[name] for name in DEBOUNCED_COLUMNS}
-    changes["available_at"] = func.least(changes["available_at"], _add(JOB.c.created_at, max_delay))
-    key = [JOB.c.topic, JOB.c.debounce_key]
-    upsert = statement.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes)
+    upsert = _DebouncingInsert(JOB).from_select(list(values), materialized(row), include_defaults=False)
     return upsert.returning(JOB, _TABLE_OID)
+
+
+class _DebouncingInsert(CachedInsert):
+    inherit_cache = True
+
+    def with_conflict_clause(self) -> postgresql.Insert:
+        changes: dict[str, Any] = {name: self.excluded[name] for name in DEBOUNCED_COLUMNS}
+        changes["available_at"] = func.least(changes["available_at"], _add(JOB.c.created_at, _MAX_DELAY))
+        key = [JOB.c.topic, JOB.c.debounce_key]
+        return self.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes)
 
 
 @cache
@@ -153,7 +159,8 @@ def insert_jobs(*names: str, timestamps: bool) -> Insert:
     documents = _unnest_payloads()
     values = _column_values({**given.c, "payload": documents.c.payload})
     rows = select(*values.values()).where(given.c.n == documents.c.n).order_by(given.c.n)
-    return _insert(values, rows, timestamps=timestamps)
+    statement = CachedInsert(JOB).from_select(list(values), rows, include_defaults=False)
+    return _returning_new(statement, timestamps=timestamps)
 
 
 def copy_jobs(schema: str | None) -> str:
@@ -366,9 +373,5 @@ def _add(timestamp: ColumnElement[Any], duration: ColumnElement[Any]) -> ColumnE
     return func.timezone(UTC_ZONE, func.timezone(UTC_ZONE, timestamp) + duration)
 
 
-def _insert(columns: Iterable[str], rows: AnySelect, *, timestamps: bool) -> Insert:
-    """Insert *rows*, skipping those whose id or key exists."""
-    # With on_conflict_do_nothing(), SQLAlchemy 2.0 would compile the statement for every execution.
-    rows = rows.suffix_with("ON CONFLICT DO NOTHING")
-    statement = sa.insert(JOB).from_select(list(columns), rows, include_defaults=False)
+def _returning_new(statement: Insert, *, timestamps: bool) -> Insert:
     return statement.returning(JOB.c.id, _TABLE_OID, *(_TIMESTAMPS if timestamps else ()))
