@@ -445,7 +445,8 @@ class Supervisor:
         """Schedule another start, or shut down if that would fail too and no other worker is running.
 
         A fatal error never stops running workers: after a broken deployment, they still run the previous code. Nor is
-        an error fatal beside a retiring process, which may hold a port or a lock that the application needs.
+        an error fatal beside a retiring process, which may hold a port or a lock that the application needs. An
+        application that has started once may load again, as when it connects to a service at import.
         """
         replica = self._replicas[process.index]
         replica.restarts += 1
@@ -453,7 +454,7 @@ class Supervisor:
             log.error("%s; restarting", event)
             return
         is_known_error = process.state is State.FAILED
-        is_fatal = is_known_error or code == _EXIT_USAGE or (code > 0 and not self._started) or self._burst
+        is_fatal = (is_known_error and code != _EXIT_USAGE) or (code > 0 and not self._started) or self._burst
         has_others = self._any_process(State.READY) or any(each.retiring for each in self._replicas)
         if self._watcher and code == _EXIT_USAGE and (is_known_error or self._started):
             log.error("%r could not start; waiting for the code to change", process)

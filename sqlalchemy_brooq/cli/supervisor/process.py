@@ -75,7 +75,7 @@ class State(IntEnum):
     """Jobs may have started, although it has not reported that it is ready."""
     READY = auto()
     FAILED = auto()
-    """It exits with an error that a new process would meet too."""
+    """It exits with an error that a new process is likely to meet too."""
     FINISHED = auto()
     """It exits at the end of a burst."""
     RETIRING = auto()

@@ -99,21 +99,33 @@ def test_failed_starts_back_off(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("failure", ["sys.exit(2)", "send('fatal')\nsys.exit(1)"])
-def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path, failure: str) -> None:
-    broken = f"if os.path.exists('broken'):\n    {failure.replace(chr(10), chr(10) + '    ')}\n"
-    code = 2 if "2" in failure else 1
+def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path) -> None:
+    broken = "if os.path.exists('broken'):\n    send('fatal')\n    sys.exit(1)\n"
     with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER) as supervisor:
         supervisor.announcement()
         (tmp_path / "broken").touch()
         killed, other = supervisor.pids()
         os.kill(killed, signal.SIGKILL)
-        eventually(lambda: f"exited with code {code}; restarting in " in supervisor.err)
+        eventually(lambda: "exited with code 1; restarting in " in supervisor.err)
         assert is_alive(other)
         os.kill(other, signal.SIGKILL)
 
-        assert supervisor.process.wait(WAIT_TIMEOUT) == code
+        assert supervisor.process.wait(WAIT_TIMEOUT) == 1
         assert "a restart would fail too; shutting down" in supervisor.err
+
+
+@pytest.mark.parametrize("failure", ["send('broken')", pytest.param("pass", marks=pytest.mark.extended)])
+def test_replacement_that_cannot_load_is_retried(tmp_path: Path, failure: str) -> None:
+    broken = f"if os.path.exists('broken'):\n    {failure}\n    sys.exit(2)\n"
+    with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER, processes=1) as supervisor:
+        supervisor.announcement()
+        (tmp_path / "broken").touch()
+        os.kill(supervisor.pids(count=1)[0], signal.SIGKILL)
+        eventually(lambda: "exited with code 2; restarting in " in supervisor.err)
+        (tmp_path / "broken").unlink()
+
+        supervisor.pids(count=2)
+        assert supervisor.end() == 0
 
 
 @pytest.mark.extended
