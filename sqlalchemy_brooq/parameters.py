@@ -18,7 +18,7 @@ from sqlalchemy_brooq.errors import (
     mark_misuse,
 )
 from sqlalchemy_brooq.payload import Codec
-from sqlalchemy_brooq.runtime.handlers import check_callable, check_session_type
+from sqlalchemy_brooq.runtime.handlers import check_callable, check_not_method, check_session_type
 from sqlalchemy_brooq.util import suggest
 from sqlalchemy_brooq.util.signatures import (
     POSITIONAL,
@@ -44,6 +44,7 @@ class Parameters:
         check_callable(function)
         self._function, self._injected = function, injected
         self._call_signature = _remove_injected(function, injected)
+        check_not_method(function, self._call_signature)
         parameters = list(self._call_signature.parameters.values())
         self._session_keyword = None
         if transactional:

@@ -48,6 +48,20 @@ def is_generator(function: Callable[..., Any]) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
+def unbound_parameter(function: Callable[..., Any], signature: inspect.Signature) -> str | None:
+    """Return ``self`` or ``cls`` if *function* is a method, and that parameter is still the first in *signature*.
+
+    A decorator cannot see a ``@staticmethod`` above it. So a ``cls`` with an annotation counts as an ordinary argument.
+    """
+    first, defined = next(iter(signature.parameters.values()), None), _unwrap(function)
+    if first is None or isinstance(function, staticmethod) or not inspect.isfunction(defined):
+        return None
+    scope = defined.__qualname__.rpartition(".")[0]
+    is_in_class = bool(scope) and not scope.endswith(">")  # as in "create_app.<locals>"
+    is_receiver = first.name == "self" or (first.name == "cls" and first.annotation is first.empty)
+    return first.name if is_in_class and is_receiver and defined.__code__.co_varnames[:1] == (first.name,) else None
+
+
 def explain_sync_decorator(function: Callable[..., Any]) -> str | None:
     """Return the problem and its fix if *function* is an ``async def`` function inside the wrapper of a decorator."""
     wrapper = inspect.unwrap(function, stop=_wraps_async_function)

@@ -220,3 +220,30 @@ def test_sync_decorator_around_an_async_task_is_named(engine: Engine) -> None:
         assert "timed turns" in str(testing.run_job(session, queue, task.job()).error)
     with pytest.raises(brooq.RegistrationError, match="timed turns"):
         queue.task(transactional=True)(timed(transactional))
+
+
+class Mailer:
+    def send(self, to: str) -> None: ...
+    def choose(self, cls) -> None: ...  # type: ignore[no-untyped-def]
+    def handle(self, claim: Any) -> None: ...
+
+    @classmethod
+    def create(cls, to: str) -> None: ...
+
+    @staticmethod
+    def grade(cls: str) -> None: ...  # noqa: PLW0211
+
+
+def test_method_is_refused_unless_it_is_bound() -> None:
+    def enroll(cls) -> None: ...  # type: ignore[no-untyped-def]
+
+    for method in (Mailer.send, functools.cache(Mailer.send), vars(Mailer)["create"].__func__):
+        with pytest.raises(brooq.RegistrationError, match=r"is a method.*bound method"):
+            brooq.Queue().task(method)
+    with pytest.raises(brooq.RegistrationError, match="is a method"):
+        brooq.Queue().register("t", Mailer.handle, transactional=True)
+
+    accepted: list[Any] = [Mailer().send, Mailer().choose, Mailer.create, Mailer.grade, enroll]
+    for function in [*accepted, partial(Mailer.send, Mailer())]:
+        brooq.Queue().task("t")(function).job("ada")
+    brooq.Queue().task(injected="self")(Mailer.send)
