@@ -28,7 +28,7 @@ from sqlalchemy_brooq.db.engines import begin_read_committed, sync_engine
 from sqlalchemy_brooq.errors import LifecycleError, RegistrationError
 from sqlalchemy_brooq.models import Job, validate_topic
 from sqlalchemy_brooq.models.topics import HasTopic, TopicLike, topic_of
-from sqlalchemy_brooq.producer import api
+from sqlalchemy_brooq.producer import api, shards
 from sqlalchemy_brooq.producer.results import ResultPoller
 from sqlalchemy_brooq.runtime.group import QueueGroup, describe_health
 from sqlalchemy_brooq.runtime.handlers import TASK_HINT, HandlerDecorator, TransactionalDecorator
@@ -398,9 +398,10 @@ class Queue:
         The object is not added to a session. Its ``id`` is set to that of the row.
 
         Raises:
-            InvalidJob: The job is invalid; no SQL was sent.
+            InvalidJob: The job is invalid, or the ``session_factory`` chooses another shard for it; no SQL was sent.
             LifecycleError: The queue has an ``AsyncEngine``, and the caller is not a sync task: use `aenqueue`.
         """
+        shards.check_own_shard(self._state.database, job)
         return _enqueue(self._state.engine_for_sync_call("enqueue"), job)
 
     def cancel(self, job_id: UUID | str) -> bool:
@@ -418,6 +419,7 @@ class Queue:
 
     async def aenqueue(self, job: Job) -> Enqueued:
         """Like `enqueue`, without blocking the event loop, for either kind of engine."""
+        shards.check_own_shard(self._state.database, job)
         engine = self._state.engine_for_async_call()
         return await _run_blocking(engine, partial(_enqueue, sync_engine(engine), job))
 

@@ -7,12 +7,14 @@ application has chosen another database for one of these, its task would change 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Final, NoReturn
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.orm import Mapper, Session
 from sqlalchemy.orm.attributes import instance_state
 
+from sqlalchemy_brooq.db.engines import Database, sync_engine
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import BIND_ARGUMENTS, JOB, MAPPER, Job, parents_of, without_enqueue_hooks
 from sqlalchemy_brooq.producer.graph import new_ancestors
@@ -22,6 +24,8 @@ from sqlalchemy_brooq.util.compat import INSTANCE_STATE, shard_router
 _LOCATION: Final = "brooq_location"
 """The key in the ``info`` of a job's ORM state that says where the job was last enqueued."""
 _TICK_COLUMNS: Final = ("topic", "payload", "priority", "headers", "on_failure")
+_CHOOSER_ERRORS: Final = (AttributeError, LookupError, TypeError)
+"""What a shard chooser raises for a job that it does not know. It need not know those that no session enqueues."""
 
 
 def get_bind(session: Session, job: Job) -> Engine | Connection:
@@ -39,6 +43,19 @@ def check_jobs(session: Session, jobs: Collection[Job]) -> None:
             if isinstance(parent, Job) and _can_route(parent) and get_bind(session, parent).engine is not engine:
                 _reject_parent(parent)
         _check_hook(session, vars(job), engine)
+
+
+def check_own_shard(database: Database, job: Job) -> None:
+    """Raise `InvalidJob` unless *job*, which is enqueued without a session, belongs to the shard of *database*."""
+    if not isinstance(job, Job) or (session := database.sharded_session()) is None:
+        return
+    with suppress(*_CHOOSER_ERRORS):
+        if _location(get_bind(session, job)) != _location(sync_engine(database.engine)):
+            raise InvalidJob(
+                f"the job of topic {job.topic} belongs to another shard than the queue's engine; enqueue it in a"
+                " sharded session, such as that of queue.begin(), or with the queue of its shard"
+            )
+        check_jobs(session, [job])
 
 
 def record_location(connection: Connection, jobs: Iterable[Job]) -> None:
@@ -95,7 +112,7 @@ def _belongs_elsewhere(session: Session, values: Mapping[str, Any], engine: Engi
     vars(job).update((name, value) for name, value in values.items() if name != INSTANCE_STATE)
     try:
         return get_bind(session, job).engine is not engine
-    except (AttributeError, LookupError, TypeError):  # the chooser need not know the jobs that only workers create
+    except _CHOOSER_ERRORS:
         return False
 
 
