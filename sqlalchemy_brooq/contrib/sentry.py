@@ -14,6 +14,7 @@ from sentry_sdk.utils import event_from_exception, iter_event_stacktraces
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.claim import claim_state
+from sqlalchemy_brooq.worker.execution.retry import ExactOutcome
 
 __all__ = ["install"]
 
@@ -82,6 +83,9 @@ def _is_new_failure(error: BaseException, reported_steps: set[str]) -> bool:
         return any(_is_new_failure(member, reported_steps) for member in error.exceptions)
     if isinstance(error, brooq.StepFailed):
         return error.step not in reported_steps
+    if isinstance(error, ExactOutcome):
+        is_reported = error.outcome.is_logged and sentry_sdk.get_client().get_integration("celery") is not None
+        return not (error.outcome.is_routine or is_reported)
     if isinstance(error, brooq.Suspended | brooq.Shutdown | brooq.LeaseLost):
         return False
     return not any(isinstance(each, brooq.Snooze | brooq.CancelJob) for each in (error, error.__cause__))

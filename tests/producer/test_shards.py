@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import runpy
 from collections.abc import Iterator
 from typing import Any
@@ -13,6 +14,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, Schedule
+from sqlalchemy_brooq.extension import Producer
 from tests.support.commands import render_url
 from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
 from tests.support.processes import ROOT
@@ -60,6 +62,27 @@ def test_workflow_stays_on_one_shard(shards: dict[str, Engine], sharded: Session
     sharded.commit()
 
     assert topics(shards) == [set(), {"us.child", "us.parent"}]
+
+
+@pytest.mark.parametrize(
+    "how", ["enqueue", *(pytest.param(name, marks=pytest.mark.extended) for name in ("aenqueue", "extension"))]
+)
+def test_queue_refuses_a_job_of_another_shard(shards: dict[str, Engine], sharded: Session, how: str) -> None:
+    queue = brooq.Queue(shards["eu"].execution_options(logging_token="eu"), session_factory=lambda: sharded)  # noqa: S106
+    ways: dict[str, Any] = {
+        "enqueue": queue.enqueue,
+        "aenqueue": lambda job: asyncio.run(queue.aenqueue(job)),
+        "extension": Producer(queue).enqueue,
+    }
+
+    for job in (Job("us"), Job("eu", depends_on=[Job("us")]), Job("eu", on_failure="us")):
+        with pytest.raises(InvalidJob, match="another shard"):
+            ways[how](job)
+    ways[how](Job("eu"))
+    ways[how](Job("unknown"))
+    queue.close()
+
+    assert topics(shards) == [{"eu", "unknown"}, set()]
 
 
 @pytest.mark.extended

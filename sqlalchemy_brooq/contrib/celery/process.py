@@ -8,7 +8,7 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -21,6 +21,7 @@ from celery import signals
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import extension
 from sqlalchemy_brooq.contrib.celery import internals
+from sqlalchemy_brooq.contrib.celery.routing import task_topic
 
 log = logging.getLogger("sqlalchemy_brooq.celery")
 
@@ -128,6 +129,16 @@ def report_differences(app: Any, config: brooq.Config) -> None:
         log.warning("these Celery signals are never sent, so their receivers will not run: %s", ", ".join(ignored))
     if ignored := list(_ignored_options(app)):
         log.warning("these options of Celery's worker are ignored: %s", ", ".join(ignored))
+
+
+def report_late_tasks(app: Any, topics: Collection[str]) -> None:
+    """Log the tasks that are not among the queue's *topics*, such as those that a ``worker_init`` receiver imports."""
+    if late := sorted(name for name in app.tasks if task_topic(name) not in topics):
+        log.error(
+            "these Celery tasks were defined after register_tasks(), so their jobs will not run: %s;"
+            " add their modules to the setting imports",
+            ", ".join(late),
+        )
 
 
 def _start(app: Any) -> None:

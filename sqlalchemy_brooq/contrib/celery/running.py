@@ -113,7 +113,7 @@ class Execution:
         if trace.state == states.RETRY:
             problem = "the task raised Retry, but no retry was sent: if its class postpones apply_async until a commit"
             self._end_reported(RuntimeError(f"{problem}, send retries at once, or use app.in_transaction()"))
-        self._end_reported(trace.error)
+        self._end_reported(trace.error, is_logged=True)
 
     def is_continuation(self, task_id: str, given: dict[str, Any]) -> bool:
         """Return whether Celery itself makes the call *task_id*, to continue the canvas of this task.
@@ -247,11 +247,11 @@ class Execution:
             self._job.fail(error)
         self._end_reported(error)
 
-    def _end_reported(self, error: Exception) -> NoReturn:
+    def _end_reported(self, error: Exception, *, is_logged: bool = False) -> NoReturn:
         """Make the job dead once Celery knows of *error*, without an ``on_failure`` job that would report it again."""
         with suppress(Exception):  # a second report is better than running the task again
             self._job.update({}, on_failure=None)
-        self._job.fail(_without_arguments(error))
+        self._job.fail(_without_arguments(error), is_logged=is_logged)
 
 
 def _report(app: Any, sender: Sender, fence: Fence, function: Callable[[], None]) -> None:

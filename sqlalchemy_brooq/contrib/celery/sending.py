@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import kombu.exceptions
-from sqlalchemy.exc import InternalError, OperationalError
+from sqlalchemy.exc import DBAPIError, InternalError, OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
@@ -204,17 +204,28 @@ class Sender:
         elif destination.chain:
             destination.chain(job)
         else:
-            self._commit(job, destination.fence)
+            self._commit(job, destination)
 
-    def _commit(self, job: brooq.Job, fence: Fence | None) -> None:
+    def _commit(self, job: brooq.Job, destination: Destination) -> None:
         try:
-            if fence:
-                fence.enqueue(self._producer, job)
+            if destination.fence:
+                destination.fence.enqueue(self._producer, job)
+            elif destination.task:
+                self._commit_for_task(job, destination.task.fence)
             else:
                 self._producer.enqueue(job)
         except (OperationalError, InternalError) as error:  # the second comes from a read-only former primary
             # Callers catch this class for an outage of the broker. The text of the cause would quote the arguments.
             raise kombu.exceptions.OperationalError(extension.format_error(error)) from None
+
+    def _commit_for_task(self, job: brooq.Job, fence: Fence) -> None:
+        """Commit a call that a task makes itself. It waits through an outage, and needs no owned job."""
+        try:
+            self._producer.enqueue(job)  # not paused, or a task that sends calls in a loop would escape its limits
+        except DBAPIError as error:
+            if not extension.is_transient(error):
+                raise
+            fence.stopwatch.call_paused(partial(fence.job.enqueue_within_lease, self._producer, job))
 
 
 def _limits_of_call(task: Any, limits: list[float | None]) -> list[float | None]:

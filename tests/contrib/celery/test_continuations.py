@@ -8,12 +8,13 @@ from collections.abc import Callable
 from typing import Any
 
 import celery
+import kombu.exceptions
 import pytest
 from sqlalchemy import Engine, event, update
 from sqlalchemy.exc import OperationalError
 
 import sqlalchemy_brooq as brooq
-from tests.contrib.celery.conftest import MakeApp, states, topics
+from tests.contrib.celery.conftest import MakeApp, add, states, topics
 from tests.support.commands import render_url
 from tests.support.queues import SHORT_LEASE, MakeQueue, all_settled
 from tests.support.waiting import eventually
@@ -87,6 +88,44 @@ def test_continuation_waits_for_the_database_beyond_the_time_limit(
 
     assert calls == (["ValueError", "following"] if kind == "errback" else ["following"])
     assert states(engine).count("dead") == (kind == "errback")
+
+
+@pytest.mark.parametrize("kind", variants("short", "canceled", "long"))
+def test_own_call_waits_for_the_database_while_the_lease_holds(
+    make_app: MakeApp, make_queue: MakeQueue, engine: Engine, kind: str
+) -> None:
+    queue = make_queue(engine, lease=SHORT_LEASE) if kind == "long" else make_queue(engine)
+    app = make_app(queue)
+    faults: list[int] = []
+    errors: list[str | None] = []
+    ship = app.task(name="ship")(add)
+
+    @event.listens_for(engine, "before_cursor_execute")
+    def refuse(*_: Any) -> None:
+        if threading.get_ident() in faults:
+            faults.pop()
+            raise OUTAGE
+
+    @app.task(name="order")
+    def order() -> None:
+        claim = brooq.current_claim()
+        if kind != "short":  # this ends the renewals of the lease
+            queue.cancel(claim.id)
+            eventually(lambda: claim.interrupted)
+        faults.extend([threading.get_ident()] * (1000 if kind == "long" else 2))
+        try:
+            ship.delay(1, 2)
+            errors.append(None)
+        except kombu.exceptions.OperationalError:
+            faults.clear()
+            errors.append("outage")
+
+    order.delay()
+    with app.register_tasks():
+        eventually(lambda: errors)
+        eventually(all_settled(engine))
+
+    assert (errors, topics(engine).count("ship")) == ((["outage"], 0) if kind == "long" else ([None], 1))
 
 
 def test_lost_response_creates_no_second_job(app: Any, engine: Engine) -> None:

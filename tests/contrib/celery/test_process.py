@@ -183,3 +183,13 @@ def test_worker_of_a_copy_calls_tasks_in_its_own_database(make_app: MakeApp, eng
 
     native, called, *_ = committed_jobs(engine)
     assert (native.state, called.topic) == ("done", "add")
+
+
+def test_tasks_that_a_signal_defines_are_named(app: Any, receive: Receive, caplog: pytest.LogCaptureFixture) -> None:
+    app.task(name="early")(add)
+    receive(signals.worker_init, lambda: app.task(name="late")(add))
+
+    with app.register_tasks():
+        (warning,) = warnings(caplog)
+
+    assert "will not run: late;" in warning

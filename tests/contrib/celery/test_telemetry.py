@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import subprocess
 import sys
 from typing import Any
@@ -19,14 +20,16 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 pytestmark = pytest.mark.extended
 
 
-@pytest.mark.parametrize("scenario", ["sentry", "opentelemetry"])
+@pytest.mark.parametrize(
+    "scenario", ["sentry", "sentry_and_ours", "sentry_time_limit", "sentry_time_limit_and_ours", "opentelemetry"]
+)
 def test_integration(engine: Engine, scenario: str) -> None:
     command = [sys.executable, "-m", __name__, scenario, render_url(engine.url)]
     subprocess.run(command, cwd=ROOT, check=True, timeout=WAIT_TIMEOUT)
 
 
-def fail_after_two_retries(engine: Engine) -> None:
-    app = Celery(queue=brooq.Queue(engine, fast_config()))
+def fail_after_two_retries(queue: brooq.Queue, engine: Engine) -> None:
+    app = Celery(queue=queue)
 
     @app.task(name="flaky", autoretry_for=[OSError], max_retries=2, default_retry_delay=0)
     def flaky() -> None:
@@ -37,18 +40,47 @@ def fail_after_two_retries(engine: Engine) -> None:
         eventually(all_settled(engine))
 
 
-def sentry(engine: Engine) -> None:
+def start_sentry(queue: brooq.Queue, *, ours: bool) -> list[Any]:
     import sentry_sdk
+    from sentry_sdk.integrations.logging import LoggingIntegration
+
+    from sqlalchemy_brooq.contrib.sentry import install
 
     events: list[Any] = []
-    sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=lambda event, _: events.append(event))
+    logs = LoggingIntegration(level=None, event_level=logging.ERROR)  # the default before version 3 of the SDK
+    sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=lambda event, _: events.append(event), integrations=[logs])
+    if ours:
+        install(queue)
+    return events
+
+
+def sentry(engine: Engine, *, ours: bool = False) -> None:
+    import sentry_sdk
+
+    events = start_sentry(queue := brooq.Queue(engine, fast_config()), ours=ours)
     trace_id = str(sentry_sdk.get_traceparent()).partition("-")[0]
 
-    fail_after_two_retries(engine)
+    fail_after_two_retries(queue, engine)
 
-    (failure,) = [event for event in events if "exception" in event]
+    (failure,) = events
     assert failure["exception"]["values"][-1]["mechanism"]["type"] == "celery"
     assert failure["contexts"]["trace"]["trace_id"] == trace_id
+
+
+def sentry_time_limit(engine: Engine, *, ours: bool = False) -> None:
+    events = start_sentry(queue := brooq.Queue(engine, fast_config()), ours=ours)
+    app = Celery(queue=queue)
+
+    @app.task(name="slow", time_limit=0.1)
+    def slow() -> None:
+        eventually(lambda: False)
+
+    slow.delay()
+    with app.register_tasks():
+        eventually(all_settled(engine))
+        eventually(lambda: events)
+
+    assert len(events) == 1
 
 
 def opentelemetry(engine: Engine) -> None:
@@ -62,7 +94,7 @@ def opentelemetry(engine: Engine) -> None:
     instrumentor: Any = CeleryInstrumentor
     instrumentor().instrument(tracer_provider=provider)
 
-    fail_after_two_retries(engine)
+    fail_after_two_retries(brooq.Queue(engine, fast_config()), engine)
 
     spans = exporter.get_finished_spans()
     assert sorted(span.name for span in spans) == ["apply_async/flaky"] * 3 + ["run/flaky"] * 3
@@ -70,4 +102,5 @@ def opentelemetry(engine: Engine) -> None:
 
 
 if __name__ == "__main__":
-    globals()[sys.argv[1]](create_engine(sys.argv[2]))
+    scenario, ours, _ = sys.argv[1].partition("_and_ours")
+    globals()[scenario](create_engine(sys.argv[2]), **({"ours": True} if ours else {}))
