@@ -8,8 +8,8 @@ from __future__ import annotations
 import json
 import math
 import threading
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import InitVar, dataclass, field
 from datetime import datetime
@@ -430,6 +430,8 @@ class ClaimState:
     open_steps: Callable[[Claim], Steps] | None = None
     steps: Steps | None = None
     """The result of `open_steps`, which is called on the handler's first step, sleep, wait or `Claim.parents`."""
+    watch_sessions: Callable[[Claim, Sequence[Session]], AbstractContextManager[None]] | None = None
+    """Returns a context manager that warns if its block discards the uncommitted writes of the given sessions."""
     step_listeners: tuple[Callable[[str, BaseException], None], ...] = ()
     """Callbacks that get the name and the exception of a failed step, if the attempt does not end with that exception.
 

@@ -12,7 +12,7 @@ from sqlalchemy.orm import Session
 
 from sqlalchemy_brooq.db.scopes import SessionScope
 from sqlalchemy_brooq.testing.savepoints import SharedConnection, VirtualConnection
-from sqlalchemy_brooq.worker.execution.sessions import attempt_in_test, live_connections, open_sessions, roll_back
+from sqlalchemy_brooq.worker.execution.sessions import attempt_in_test, live_connections, owned_sessions, roll_back
 
 _AnySession = TypeVar("_AnySession", bound=Session | AsyncSession)
 
@@ -59,7 +59,7 @@ def tracking_attempt(shared: SharedConnection) -> contextlib.AbstractContextMana
 
 def release_sessions(shared: SharedConnection) -> None:
     """Roll back this thread's sessions that still use *shared*, so that they get a real connection after the test."""
-    for session in open_sessions():
+    for session in owned_sessions():
         drivers = [connection.connection.dbapi_connection for connection in live_connections(session)]
         if any(isinstance(driver, VirtualConnection) and driver.shared is shared for driver in drivers):
             roll_back(session)

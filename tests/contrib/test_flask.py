@@ -5,7 +5,9 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -13,16 +15,17 @@ from typing import Any
 import pytest
 from flask import Flask, abort, current_app, g
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, NullPool, event
-from sqlalchemy.orm import scoped_session
+from sqlalchemy import Engine, NullPool, event, text
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.contrib.flask import init_app
 from sqlalchemy_brooq.testing import drain, rolled_back
 from tests.support.commands import environment, invoke, render_url
+from tests.support.logs import logged_events
 from tests.support.processes import ROOT
-from tests.support.queues import add_jobs, count_by_state, count_rows
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -234,3 +237,76 @@ def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: En
     output = " ".join((result.stdout + result.stderr).split())
     assert "`flask brooq init` and `flask db upgrade`" in output
     assert "alembic upgrade" not in output
+
+
+@pytest.mark.parametrize(
+    "source", ["import", *(pytest.param(name, marks=pytest.mark.extended) for name in ("request", "lifespan"))]
+)
+def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_queue: MakeQueue, source: str) -> None:
+    app, queue = create_app(brooq.Queue(), engine.url), make_queue(engine, workers=2)
+    overlap, sessions = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
+    queue.register("t", lambda _: (sessions.append(db.session()), overlap.wait()))
+    add_jobs(engine, Job("t"), Job("t"))
+
+    def push_context() -> Iterator[None]:
+        with app.app_context():
+            yield
+
+    with ExitStack() as stack:
+        if source == "lifespan":
+            queue.lifespan(push_context)
+        else:
+            stack.enter_context(app.test_request_context() if source == "request" else app.app_context())
+        stack.enter_context(queue)
+        eventually(all_settled(engine))
+
+    assert len(set(sessions)) == 2
+
+
+@pytest.mark.extended
+def test_single_slot_keeps_an_inherited_context(engine: Engine, make_queue: MakeQueue) -> None:
+    queue, seen = make_queue(engine, workers=1), []
+    queue.register("t", lambda _: seen.append(g.client))
+    add_jobs(engine, Job("t"))
+
+    with create_app(brooq.Queue(), engine.url).app_context():
+        g.client = "client"
+        with queue:
+            eventually(all_settled(engine))
+
+    assert seen == ["client"]
+
+
+def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
+    queue, own = make_queue(engine, workers=1, max_attempts=1), scoped_session(sessionmaker(engine))
+    app = create_app(queue, engine.url)
+    app.teardown_appcontext(lambda _: db.session.commit() if "commits" in g else own.remove())
+
+    def write(session: Any = db.session) -> None:
+        session.execute(text("INSERT INTO job (topic, state) VALUES ('written', 'done')"))
+
+    async def in_step(claim: brooq.Claim) -> None:
+        await claim.astep("write", write)
+
+    losing: dict[str, Any] = {
+        "executed": lambda _: write(),
+        "pending": lambda _: db.session.add(Job("forgotten")),
+        "own": lambda _: write(own),
+        "sleeping": lambda claim: (claim.step("write", write), claim.sleep("s", "10ms")),
+        "async": in_step,
+    }
+    harmless: dict[str, Any] = {
+        "read": lambda _: db.session.execute(text("SELECT 1")),
+        "committed": lambda _: (write(), db.session.commit()),
+        "teardown": lambda _: (write(), g.setdefault("commits")),
+        "raised": lambda _: (write(), 1 / 0),
+    }
+    for topic, handler in (losing | harmless).items():
+        queue.register(topic, handler)
+        add_jobs(engine, Job(topic))
+
+    with queue:
+        eventually(all_settled(engine))
+
+    assert sorted(record.topic for record in logged_events(caplog, "WritesDiscarded")) == sorted(losing)
+    assert count_by_state(engine) == {"done": len(losing | harmless) + 1, "dead": 1}

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 
 import psycopg
@@ -232,6 +233,114 @@ def test_middleware_of_the_guide_cleans_up(engine: Engine, queue: brooq.Queue, d
     assert not async_db.registry.registry
 
 
+# Sessions that several threads use
+
+
+class Slot:
+    """A running job that calls functions for the test, so that the test decides how two jobs overlap."""
+
+    def __init__(self, engine: Engine, slots: dict[Any, Slot]) -> None:
+        self.engine, self.job = engine, brooq.Job("slot")
+        self.calls: SimpleQueue[tuple[Callable[[], object], Future[object]] | None] = SimpleQueue()
+        slots[self.job.id] = self
+        add_jobs(engine, self.job)
+        self.call(lambda: None)
+
+    def serve(self) -> None:
+        while call := self.calls.get(timeout=WAIT_TIMEOUT):
+            call[1].set_result(call[0]())
+
+    def call(self, function: Callable[[], object]) -> Any:
+        self.calls.put((function, result := Future()))
+        return result.result(WAIT_TIMEOUT)
+
+    def end(self) -> None:
+        self.calls.put(None)
+        eventually(lambda: job_row(self.engine, self.job.id)["state"] == "done")
+
+
+@pytest.fixture
+def start_job(engine: Engine, make_queue: MakeQueue) -> Iterator[Callable[[], Slot]]:
+    """Start a job in a worker with two threads. While the other one is busy, a job takes the thread that is left."""
+    slots: dict[Any, Slot] = {}
+    queue = make_queue(engine, workers=2)
+    queue.register("slot", lambda claim: slots[claim.id].serve())
+    with queue:
+        yield lambda: Slot(engine, slots)
+        for slot in slots.values():
+            slot.calls.put(None)
+
+
+WRITES: dict[str, Action] = {
+    "flush": lambda session: write(session, "debit"),
+    "add": lambda session: session.add(Entry(label="debit")),
+    "execute": sql("INSERT INTO entry (label) VALUES ('debit')"),
+}
+EACH_WRITE = pytest.mark.parametrize(
+    "how", ["flush", *(pytest.param(name, marks=pytest.mark.extended) for name in ("add", "execute"))]
+)
+
+
+@EACH_WRITE
+def test_jobs_take_turns_with_a_module_level_session(engine: Engine, start_job: Callable[[], Slot], how: str) -> None:
+    with Session(engine) as session:
+        first, second = start_job(), start_job()
+        first.call(lambda: (write(session, "first"), session.commit()))
+        second.call(lambda: WRITES[how](session))
+        first.end()
+        second.call(session.commit)
+        assert labels(engine) == ["debit", "first"]
+
+        second.call(lambda: WRITES[how](session))
+        second.end()
+        assert not session.in_transaction()
+
+
+@pytest.mark.extended
+def test_query_in_a_module_level_session_is_rolled_back(engine: Engine, start_job: Callable[[], Slot]) -> None:
+    with Session(engine) as session:
+        first, second = start_job(), start_job()
+        first.call(lambda: session.get(Entry, 1))
+        first.end()
+        second.call(lambda: session.get(Entry, 1))
+        second.end()
+        assert not session.in_transaction()
+
+
+@pytest.mark.extended
+def test_last_user_of_a_transaction_rolls_it_back(engine: Engine, start_job: Callable[[], Slot]) -> None:
+    with Session(engine) as session:
+        first, second = start_job(), start_job()
+        first.call(lambda: session.get(Entry, 1))
+        second.call(lambda: write(session, "debit"))
+        first.end()
+        assert session.in_transaction()
+        second.end()
+        assert not session.in_transaction()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("how", WRITES)
+@pytest.mark.parametrize("first_to_end", ["reader", "owner"])
+def test_reader_of_a_cached_object_leaves_the_transaction_to_its_owner(
+    engine: Engine, db: Scoped, start_job: Callable[[], Slot], how: str, first_to_end: str
+) -> None:
+    owner, reader = start_job(), start_job()
+    cached, session = owner.call(lambda: (write(db, "cached"), db(), db.commit())[:2])
+    owner.end()
+    owner = start_job()
+    reader.call(lambda: cached.label)
+    owner.call(lambda: WRITES[how](db()))
+
+    if first_to_end == "reader":
+        reader.end()
+        owner.call(db.commit)
+        assert labels(engine) == ["cached", "debit"]
+    else:
+        owner.end()
+        assert not session.in_transaction()
+
+
 # Steps
 
 
@@ -256,7 +365,40 @@ def test_compensation_does_not_commit_the_failed_step(
             session.add(order.job())
             assert [record.outcome for record in testing.drain(session, queue)] == ["requeued", "done"]
             assert labels(engine) == ["ordered", "refunded"]
-    assert not logged_events(caplog, "WritesDiscarded")
+    assert len(logged_events(caplog, "WritesDiscarded")) == (runner == "worker")  # the helpers ask no server
+
+
+@pytest.mark.parametrize(
+    ("attempts", "commits"),
+    [(1, False), *(pytest.param(*each, marks=pytest.mark.extended) for each in [(2, False), (1, True), (2, True)])],
+)
+def test_lost_write_of_a_finished_step_is_reported(
+    engine: Engine, queue: brooq.Queue, db: Scoped, run: Run, attempts: int, commits: bool, caplog: Any
+) -> None:
+    @queue.task(max_attempts=attempts)
+    def order() -> None:
+        brooq.current_claim().step("order", lambda: (write(db, "order").id, commits and db.commit())[0])
+        with suppress(brooq.StepFailed):
+            brooq.current_claim().step("ship", lambda: (db.get(Entry, 2), fail_before(2))[1])
+        db.commit()
+
+    assert run(queue, order.job())[0].startswith("done")
+    assert labels(engine) == ["order"] * commits
+    assert bool(logged_events(caplog, "WritesDiscarded")) != commits
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_lost_write_of_an_async_step_is_reported_unless_it_is_retried(
+    queue: brooq.Queue, db: Scoped, run: Run, attempts: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    @queue.task(max_attempts=attempts)
+    async def order() -> None:
+        with suppress(brooq.StepFailed):
+            await brooq.current_claim().astep("ship", lambda: (write(db, "new"), fail_before(2), db.commit())[1])
+
+    assert run(queue, order.job())[0].startswith("done")
+    assert len(logged_events(caplog, "WritesDiscarded")) == (attempts == 1)
 
 
 @pytest.mark.extended
@@ -367,6 +509,39 @@ def test_objects_of_an_earlier_job_are_not_outdated(
         session.execute(text("UPDATE entry SET label = label || 'b'"))
 
     run(scoped_queue, task.job(), task.job())
+
+    assert labels(engine) == ["abab"]
+
+
+@pytest.mark.parametrize(
+    "kind", ["sync", *(pytest.param(name, marks=pytest.mark.extended) for name in ("async", "tenant"))]
+)
+def test_ordinary_task_gets_no_values_of_an_earlier_job(
+    engine: Engine, make_queue: MakeQueue, run: Run, kind: str
+) -> None:
+    tenant = ContextVar[str]("tenant")
+    db = scoped_session(sessionmaker(engine, expire_on_commit=False), tenant.get if kind == "tenant" else None)
+    queue, cache = make_queue(engine, workers=1, options={"session_factory": db}), []
+
+    def append() -> None:
+        cache.append(db.get(Entry, 1) or write(db, ""))
+        cache[-1].label += "a"
+        db.flush()
+        db.execute(text("UPDATE entry SET label = label || 'b'"))
+        db.commit()
+
+    async def aappend() -> None:
+        append()
+
+    def set_tenant(claim: brooq.Claim) -> Iterator[None]:
+        tenant.set("acme")
+        yield
+
+    if kind == "tenant":
+        queue.middleware(set_tenant)
+    task: Any = queue.task(aappend if kind == "async" else append)
+
+    run(queue, task.job(), task.job())
 
     assert labels(engine) == ["abab"]
 
@@ -599,3 +774,13 @@ def test_session_that_outlives_a_test_saves_or_raises(engine: Engine, queue: bro
         assert labels(engine) == ["saved"]
         with pytest.raises(brooq.LifecycleError, match=r"call close\(\)"):
             write(foreign, "lost")
+
+
+@pytest.mark.extended
+def test_session_that_a_test_shares_with_a_job_is_released(engine: Engine, queue: brooq.Queue, db: Scoped) -> None:
+    queue.register("write", lambda _: write(db, "job"))
+    with testing.rolled_back(queue) as session:
+        db.get(Entry, 1)
+        testing.run_job(session, queue, brooq.Job("write"))
+
+    assert not db().in_transaction()
