@@ -42,7 +42,11 @@ spec:
             - name: secrets
               mountPath: /run/secrets/shop
               readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: secrets
           secret:
             secretName: shop
@@ -129,7 +133,11 @@ spec:
             - name: secrets
               mountPath: /run/secrets/shop
               readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
+        - name: tmp
+          emptyDir: {}
         - name: secrets
           secret:
             secretName: shop

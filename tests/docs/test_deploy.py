@@ -214,3 +214,16 @@ def test_role_can_run_the_query(engine: Engine) -> None:
         connection.execute(text(grants.replace("keda", role)))
         connection.execute(text(f"SET LOCAL ROLE {role}"))
         assert connection.scalar(text(QUERY)) == 1
+
+
+@pytest.mark.parametrize("kind", ["Job", "Deployment"])
+def test_container_has_a_temporary_directory(kind: str) -> None:
+    (mount,) = (each for each in container(kind)["volumeMounts"] if each["mountPath"] == "/tmp")  # noqa: S108
+
+    assert not mount.get("readOnly")
+    assert any(each["name"] == mount["name"] and "emptyDir" in each for each in pod(kind)["volumes"])
+
+
+def test_unit_restarts_after_every_failure() -> None:
+    """An application that cannot reach a service at import exits with the same code as an invalid setting."""
+    assert (unit_values("Restart"), unit_values("RestartPreventExitStatus")) == (["on-failure"], [])
