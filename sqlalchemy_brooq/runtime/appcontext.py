@@ -36,11 +36,12 @@ def with_own_app_context(handlers: Mapping[str, Handler]) -> Mapping[str, Handle
     if flask is None or not flask.has_app_context() or "sqlalchemy" not in flask.current_app.extensions:
         return handlers
     context = flask.current_app.app_context()
+    app = context.app  # current_app is a proxy
     if not isinstance(context, AbstractContextManager):  # Quart can take the place of Flask
         return handlers
 
     def app_context(claim: Claim) -> Iterator[None]:
-        yield from run_in_app_context(context.app, claim)
+        yield from run_in_app_context(app, claim)
 
     return {topic: replace(each, middleware=(app_context, *each.middleware)) for topic, each in handlers.items()}
 

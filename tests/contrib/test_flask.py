@@ -245,8 +245,12 @@ def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: En
 def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_queue: MakeQueue, source: str) -> None:
     app, queue = create_app(brooq.Queue(), engine.url), make_queue(engine, workers=2)
     overlap, sessions = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
-    queue.register("t", lambda _: (sessions.append(db.session()), overlap.wait()))
     add_jobs(engine, Job("t"), Job("t"))
+
+    @queue.handler("t")
+    def use_session(claim: brooq.Claim) -> None:
+        sessions.append(db.session())
+        overlap.wait()
 
     def push_context() -> Iterator[None]:
         with app.app_context():
@@ -282,8 +286,10 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
     app = create_app(queue, engine.url)
     app.teardown_appcontext(lambda _: db.session.commit() if "commits" in g else own.remove())
 
-    def write(session: Any = db.session) -> None:
+    def write(session: Any = db.session, *, commits: bool = False) -> Any:
         session.execute(text("INSERT INTO job (topic, state) VALUES ('written', 'done')"))
+        if commits:
+            session.commit()
 
     async def in_step(claim: brooq.Claim) -> None:
         await claim.astep("write", write)
@@ -297,7 +303,7 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
     }
     harmless: dict[str, Any] = {
         "read": lambda _: db.session.execute(text("SELECT 1")),
-        "committed": lambda _: (write(), db.session.commit()),
+        "committed": lambda _: write(commits=True),
         "teardown": lambda _: (write(), g.setdefault("commits")),
         "raised": lambda _: (write(), 1 / 0),
     }

@@ -251,7 +251,7 @@ class Slot:
             call[1].set_result(call[0]())
 
     def call(self, function: Callable[[], object]) -> Any:
-        self.calls.put((function, result := Future()))
+        self.calls.put((function, result := Future[object]()))
         return result.result(WAIT_TIMEOUT)
 
     def end(self) -> None:
@@ -285,7 +285,8 @@ EACH_WRITE = pytest.mark.parametrize(
 def test_jobs_take_turns_with_a_module_level_session(engine: Engine, start_job: Callable[[], Slot], how: str) -> None:
     with Session(engine) as session:
         first, second = start_job(), start_job()
-        first.call(lambda: (write(session, "first"), session.commit()))
+        first.call(lambda: write(session, "first"))
+        first.call(session.commit)
         second.call(lambda: WRITES[how](session))
         first.end()
         second.call(session.commit)
@@ -326,7 +327,8 @@ def test_reader_of_a_cached_object_leaves_the_transaction_to_its_owner(
     engine: Engine, db: Scoped, start_job: Callable[[], Slot], how: str, first_to_end: str
 ) -> None:
     owner, reader = start_job(), start_job()
-    cached, session = owner.call(lambda: (write(db, "cached"), db(), db.commit())[:2])
+    cached, session = owner.call(lambda: (write(db, "cached"), db()))
+    owner.call(db.commit)
     owner.end()
     owner = start_job()
     reader.call(lambda: cached.label)
@@ -375,9 +377,14 @@ def test_compensation_does_not_commit_the_failed_step(
 def test_lost_write_of_a_finished_step_is_reported(
     engine: Engine, queue: brooq.Queue, db: Scoped, run: Run, attempts: int, commits: bool, caplog: Any
 ) -> None:
+    def save() -> None:
+        write(db, "order")
+        if commits:
+            db.commit()
+
     @queue.task(max_attempts=attempts)
     def order() -> None:
-        brooq.current_claim().step("order", lambda: (write(db, "order").id, commits and db.commit())[0])
+        brooq.current_claim().step("order", save)
         with suppress(brooq.StepFailed):
             brooq.current_claim().step("ship", lambda: (db.get(Entry, 2), fail_before(2))[1])
         db.commit()
@@ -392,10 +399,15 @@ def test_lost_write_of_a_finished_step_is_reported(
 def test_lost_write_of_an_async_step_is_reported_unless_it_is_retried(
     queue: brooq.Queue, db: Scoped, run: Run, attempts: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    def ship() -> None:
+        write(db, "new")
+        fail_before(2)
+        db.commit()
+
     @queue.task(max_attempts=attempts)
     async def order() -> None:
         with suppress(brooq.StepFailed):
-            await brooq.current_claim().astep("ship", lambda: (write(db, "new"), fail_before(2), db.commit())[1])
+            await brooq.current_claim().astep("ship", ship)
 
     assert run(queue, order.job())[0].startswith("done")
     assert len(logged_events(caplog, "WritesDiscarded")) == (attempts == 1)
