@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias
@@ -15,12 +16,14 @@ from uuid import UUID
 
 from sqlalchemy import Connection, Executable
 
-from sqlalchemy_brooq.admin.jobs import JobQuery
+from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobQuery, QueryTimeout
+from sqlalchemy_brooq.admin.limits import find_members
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, is_row_rejected, isolate_rejected_rows, sqlstate
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
 from sqlalchemy_brooq.db.sql.common import set_lock_timeout, set_statement_timeout
 from sqlalchemy_brooq.db.transactions import Transactions
+from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.models.attribution import ANONYMOUS, Attribution
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.producer.api import pause, resume
@@ -30,6 +33,8 @@ from sqlalchemy_brooq.states import CANCELABLE, CLAIMABLE, TERMINAL, Enqueued, J
 
 Action: TypeAlias = Literal["cancel", "replay", "retry"]
 
+LIMIT_LOOKUP_TIMEOUT: Final = timedelta(seconds=1)
+"""How long a pause waits to learn whether its name is a Limit's. It must work even while other tables are locked."""
 CHUNK_SIZE: Final = 500
 """Jobs changed per transaction."""
 FETCH_SIZE: Final = 10_000
@@ -252,10 +257,26 @@ def set_paused(
     timeout: timedelta = timedelta(0),
     attribution: Attribution = ANONYMOUS,
 ) -> bool:
-    """Pause or resume a topic, and return whether that changed it. A *timeout* of zero means no limit."""
+    """Pause or resume a topic, and return whether that changed it. A *timeout* of zero means no limit.
+
+    Raises:
+        InvalidQuery: *topic* is only the name of a `Limit`, whose members would not be affected.
+    """
+    if paused:
+        _refuse_limit(transactions, validate_topic(topic), "pause")
     with transactions() as connection:
         connection.execute(set_statement_timeout(), {"milliseconds": server_timeout(timeout)})
-        return pause(connection, topic, **asdict(attribution)) if paused else resume(connection, topic)
+        changed = pause(connection, topic, **asdict(attribution)) if paused else resume(connection, topic)
+    # A Limit's name may have been paused while no worker was running, and that pause must be removable.
+    if not paused and not changed:
+        _refuse_limit(transactions, topic, "resume")
+    return changed
+
+
+def _refuse_limit(transactions: Transactions, name: str, action: str) -> None:
+    with suppress(QueryTimeout):
+        if members := find_members(transactions, name, LIMIT_LOOKUP_TIMEOUT):
+            raise InvalidQuery(f"{name} is a Limit, not a topic; {action} each of its members: {', '.join(members)}")
 
 
 @dataclass(slots=True)

@@ -6,7 +6,7 @@ import io
 import json
 import select
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -62,10 +62,10 @@ def pause_command(topic: str, attribution: Attribution, url: str | None, schema:
         warn_if_unknown(transactions, topic)
 
 
-def warn_if_unknown(transactions: Transactions, topic: str) -> None:
-    """Warn that *topic* may be misspelled if it has neither a live worker nor a waiting job."""
+def warn_if_unknown(transactions: Transactions, topic: str, limits: Collection[str] = ()) -> None:
+    """Warn that *topic* may be misspelled if it has no live worker or waiting job, and is none of the *limits*."""
     with suppress(QueryTimeout):  # the change has succeeded even if the job table is locked
-        if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT)):
+        if topic not in (known := known_topics(transactions, timeout=_TOPIC_LOOKUP_TIMEOUT).union(limits)):
             click.echo(f"Warning: no live worker or waiting job has this topic{suggest(topic, known)}", err=True)
 
 

@@ -412,7 +412,8 @@ def stats_command(
             if topic.pause:
                 click.echo(output.escape(f"{topic.topic} was paused {topic.pause}"))
             if topic.override:
-                click.echo(output.escape(f"{topic.topic} has the override {topic.override}"))
+                name = f"the Limit {topic.topic}" if topic.is_limit else topic.topic
+                click.echo(output.escape(f"{name} has the override {topic.override}"))
     else:
         click.echo("no jobs are waiting, running or dead, and none finished in the last hour", err=True)
     if any(topic.estimated for topic in stats) and not as_json:
@@ -430,6 +431,7 @@ def _stats_row(stats: TopicStats) -> list[str]:
         oldest = output.format_age(timedelta(seconds=stats.oldest_ready_seconds))
     counts = map(count, ("ready", "scheduled", "blocked", "in_flight", "failed", "dead"))
     marks = {
+        "Limit": stats.is_limit,
         "paused": stats.paused,
         "held": stats.held,
         "no worker": stats.unserved,
@@ -455,6 +457,7 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
         output.print_json_array(workers)
     elif workers:
         output.print_table(_WORKER_COLUMNS, list(map(_worker_row, workers)), shrink="TOPICS")
+        _print_shared_limits(workers)
         for worker in workers:
             for topic, ids in worker.hung.items():
                 slots, jobs = pluralize(len(ids), "hung slot"), ", ".join(map(str, ids))
@@ -463,9 +466,20 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
         click.echo("no live workers", err=True)
 
 
+def _print_shared_limits(workers: Sequence[LiveWorker]) -> None:
+    lines = set()
+    for worker in workers:
+        limits = worker.describe_limits()
+        for name, members in worker.members().items():
+            lines.add(f"the Limit {name} has {limits[name]} for {', '.join(members)}")
+    for line in sorted(lines):
+        click.echo(output.escape(line))
+
+
 def _worker_row(worker: LiveWorker) -> list[str]:
     ages = (max(worker.as_of - timestamp, timedelta(0)) for timestamp in (worker.started_at, worker.seen_at))
-    topics = (f"{name} ({worker.describe_limits(name)})" if name in worker.limits else name for name in worker.topics)
+    limits = worker.describe_limits()
+    topics = (f"{name} ({limits[name]})" if name in limits else name for name in worker.topics)
     serves = "(stopping)" if worker.is_stopping else ", ".join(topics)
     cells = (worker.name, worker.version, worker.busy, worker.slots, *map(output.format_age, ages), serves)
     return list(map(str, cells))

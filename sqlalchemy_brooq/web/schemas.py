@@ -420,7 +420,7 @@ class PauseState(BaseModel):
 
 
 class LimitsList(BaseModel):
-    """The topics that have an override, or limits in the code of a live worker."""
+    """The topics and Limits that have an override, or limits in the code of a live worker."""
 
     topics: list[TopicLimits]
 

@@ -56,6 +56,7 @@ class TopicRow:
         self.topic = counts.topic
         self.paused = counts.paused
         self.is_overridden = counts.override is not None
+        self.is_limit = counts.is_limit
         self.is_stopped = bool(counts.paused or counts.held)
         self.hung = counts.hung
         self.unserved = counts.unserved

@@ -333,10 +333,14 @@ def _summary_context() -> dict[str, Any]:
 @_live_section("topic", "/parts/topic")
 def _topic_context() -> dict[str, Any]:
     backend, name = current_backend(), _read_topic()
+    status = _catch_timeout(backend.get_topic_status, name)
+    members = tuple(status.limits.members) if isinstance(status, TopicStatus) else ()
     return {
         "topic": name,
+        "is_limit": isinstance(status, TopicStatus) and status.is_limit,
+        "members": _catch_timeout(lambda: list(map(TopicRow, backend.list_topics(members)))) if members else [],
         "row": _catch_timeout(lambda: TopicRow(backend.count_topic(name))),
-        "status": _catch_timeout(backend.get_topic_status, name),
+        "status": status,
         "ready_keys": _catch_timeout(backend.get_ready_keys, name),
         **_backlog_context(lambda: [backend.count_topic(name)]),
     }

@@ -138,6 +138,18 @@ def test_later_pages_use_partial_indexes(checker: PlanChecker) -> None:
             checker.check(partial(checker.backend.list_jobs, query, first.next, 20))
 
 
+def test_members_of_a_limit_do_not_scan_the_backlog(engine: Engine) -> None:
+    insert_jobs(engine, "pending", topic="u", count=20_000, concurrency_key="'hot'")
+    (job_id,) = insert_jobs(engine, "pending", concurrency_key="'hot'")
+    insert_worker(engine, limits={"crm": {"fifo": True, "topics": ["t", "u"]}})
+    run_sql(engine, "ANALYZE job")
+    checker = PlanChecker(engine)
+
+    checker.check(partial(checker.backend.get_job, job_id), max_pages=100)
+    for name in ("t", "crm"):
+        checker.check(partial(checker.backend.get_topic_status, name), max_pages=100)
+
+
 def test_job_details_do_not_scan_the_backlog(engine: Engine) -> None:
     ids = insert_jobs(engine, "pending", count=20_000, concurrency_key="'hot'")
     child = insert_child(engine, ids[0], ids[1:10])

@@ -81,8 +81,8 @@ def handler_hung() -> ColumnElement[bool]:
 
 
 def declared_limits() -> AnySelect:
-    """Select (topics, limits) of the live workers, newest first."""
-    return select(WORKERS.c.topics, WORKERS.c.limits).where(_IS_LIVE).order_by(WORKERS.c.started_at.desc())
+    """Select (name, topics, limits) of the live workers, newest first."""
+    return select(*WORKERS.c["name", "topics", "limits"]).where(_IS_LIVE).order_by(WORKERS.c.started_at.desc())
 
 
 def worker_gone() -> ColumnElement[bool]:
@@ -96,3 +96,10 @@ def worker_gone() -> ColumnElement[bool]:
 def served_topics() -> AnySelect:
     """Select the topics that have a live worker."""
     return select(func.jsonb_array_elements_text(WORKERS.c.topics)).where(_IS_LIVE)
+
+
+def limit_members() -> AnySelect:
+    """Select (name, member) for each member of a `Limit`, once for each live worker that declares it."""
+    entry = func.jsonb_each(WORKERS.c.limits).table_valued("key", "value").lateral()
+    member = func.jsonb_array_elements_text(func.jsonb_extract_path(entry.c.value, literal_column("'topics'")))
+    return select(entry.c.key.label("name"), member.label("member")).join_from(WORKERS, entry, true()).where(_IS_LIVE)
