@@ -262,6 +262,19 @@ def test_override_and_clear_limits(engine: Engine, api: ApiClient) -> None:
 
 
 @pytest.mark.extended
+def test_limit_can_be_overridden_but_not_paused(engine: Engine, api: ApiClient) -> None:
+    insert_worker(engine, limits={"crm": {"rate_limit": "100/s", "topics": ["t", "u"]}})
+
+    page = submit(api, "/topic/limits?name=crm", rate_limit="5/s").text
+    refusal = submit(api, "/topics/pause", topic="crm")
+
+    assert "rate_limit 100/s override 5/s" in plain_text(page)
+    assert 'name="rate_limit" value=""' in api.get_page(PAGE)
+    assert refusal.status_code == 422
+    assert "pause each of its members: t, u" in refusal.text
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "value"),
     [
