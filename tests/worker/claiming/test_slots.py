@@ -20,7 +20,7 @@ from tests.worker.claiming.blocking import OVERDUE, Handlers, add
 extended: Final = pytest.mark.extended
 
 
-def count_jobs(engine: Engine, state: str) -> Counter[str]:
+def count_jobs(engine: Engine, state: str) -> dict[str, int]:
     return Counter(row.topic for row in execute(engine, f"SELECT topic FROM job WHERE state = '{state}'"))
 
 
@@ -74,7 +74,7 @@ def test_other_tasks_get_one_spare_slot_beside_an_overdue_handler(
     add(engine, "email", 3, priority=-2)
 
     handlers.assert_stay_at(engine, hang=2, email=1)
-    eventually(lambda: count_jobs(engine, "processing")["hang"] == 2)
+    eventually(lambda: count_jobs(engine, "pending")["hang"] == 8)
     assert (queue.health().slots, queue.health().busy) == (2, 3)
     handlers.finish("email")
     eventually(lambda: count_jobs(engine, "done") == {"email": 1})
