@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -78,9 +78,11 @@ class Backlog:
         time_left: How long the slowest of those topics needs for the jobs that are ready now.
         stalled: The number of ready jobs in each topic whose jobs cannot start, or that is late and runs none.
         unestimated: The number of other ready jobs, which have no forecast, such as a backfill between two batches.
+
+    *unclaimed* are the topics whose workers are alive, but claim none of their jobs.
     """
 
-    def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview]) -> None:
+    def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview], unclaimed: Collection[str] = ()) -> None:
         self.minutes = traffic.throughput.bucket_starts
         self.enqueued = _add_up(traffic.enqueued, topics)
         self.finished = _add_up(traffic.finished, topics)
@@ -100,11 +102,13 @@ class Backlog:
                 continue
             speed = _current_speed(traffic, topic)
             is_late = (topic.oldest_ready_seconds or 0) >= LATE_SECONDS
-            if speed and not (topic.crashing_job_id or topic.hung):
+            if topic.topic in unclaimed or _is_stopped(traffic, topic):
+                self.stalled[topic.topic] = topic.ready
+            elif speed and not (topic.crashing_job_id or topic.hung or topic.are_all_slots_hung):
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
                 self.has_held_keys |= bool(topic.held_keys)
-            elif _is_stopped(topic) or (is_late and not speed and not topic.in_flight):
+            elif is_late and not speed and not topic.in_flight:
                 self.stalled[topic.topic] = topic.ready
             else:
                 self.unestimated += topic.ready
@@ -150,14 +154,19 @@ def _add_up(counts: Mapping[str, Sequence[int]], topics: Sequence[TopicOverview]
     return [sum(series[minute] for series in selected) for minute in range(MINUTES)]
 
 
-def _is_stopped(topic: TopicOverview) -> bool:
-    return bool(topic.paused or topic.held or topic.unserved or topic.are_all_slots_hung)
+def _is_stopped(traffic: Traffic, topic: TopicOverview) -> bool:
+    if topic.paused or topic.held or topic.unserved:
+        return True
+    # While all ordinary slots are hung, a topic without a hung handler may still run in a worker's spare slot.
+    has_running_job = (topic.in_flight or 0) > (topic.hung or 0)
+    has_just_finished = not topic.hung and any(traffic.processed.get(topic.topic, [])[-2:])
+    return bool(topic.are_all_slots_hung) and not (has_running_job or has_just_finished)
 
 
 def _current_speed(traffic: Traffic, topic: TopicOverview) -> float:
     """Return how many jobs of *topic* finish per minute; zero if it has stopped."""
     recent = traffic.processed.get(topic.topic, [])[-RECENT_MINUTES:]
-    if _is_stopped(topic) or not any(recent):
+    if not any(recent):
         return 0
     if topic.held_keys and not any(recent[-2:]):
         return 0  # the other keys have finished, so their speed says nothing about the jobs that are left

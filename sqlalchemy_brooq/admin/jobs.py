@@ -210,7 +210,7 @@ class JobView:
     is_blocked: bool = False
     is_worker_gone: bool = False
     is_hung: bool = field(default=False, metadata=NOT_IN_JSON)
-    """Whether its handler has ignored an interruption. In JSON, the list of workers says so."""
+    """Whether its handler is overdue, or has ignored another interruption. In JSON, the list of workers says so."""
     is_sleeping: bool = field(default=False, metadata=NOT_IN_JSON)
     is_between_batches: bool = False
     awaited_messages: list[str] = field(default_factory=list)
@@ -452,12 +452,6 @@ def find_by_id(transactions: Transactions, text: str, *, limit: int, timeout: ti
 def list_running(transactions: Transactions, *, limit: int, timeout: timedelta) -> list[JobView]:
     """Return up to *limit* running jobs, longest-running first."""
     return [JobView.from_row(row) for row in fetch_rows(transactions, jobs_sql.longest_running(limit), timeout)]
-
-
-def list_by_ids(transactions: Transactions, ids: Sequence[UUID], *, timeout: timedelta) -> list[JobView]:
-    """Return the jobs *ids* with their errors, most recently changed first."""
-    statement = jobs_sql.page([jobs_sql.match_ids(ids)], ["error"], len(ids), by_end=True, after=())
-    return [JobView.from_row(row) for row in fetch_rows(transactions, statement, timeout)]
 
 
 def fetch_rows(transactions: Transactions, statement: Executable, timeout: timedelta) -> Sequence[Any]:

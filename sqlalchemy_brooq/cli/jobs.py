@@ -31,6 +31,7 @@ from sqlalchemy_brooq.cli.options import (
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Order, Waiting
 from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.db.transactions import Transactions
+from sqlalchemy_brooq.models.faults import describe_fault
 from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState
 from sqlalchemy_brooq.util import pluralize, short_repr
 
@@ -304,6 +305,7 @@ def _job_fields(job: JobDetails) -> dict[str, object]:
         **({"payload": "(cleared, because keep_payload is off)"} if job.payload_cleared else {}),
         **({"result": "(could not be stored; see the worker's log)"} if job.result_dropped else {}),
         "steps": _join_lines(_step_lines(job)),
+        "on replay": _join_lines(_replay_lines(job)),
         "messages": _join_lines(_message_lines(job)),
         "parents": _join_lines(_relative_lines(job.parents)),
         "children": _join_lines(_relative_lines(job.children)),
@@ -319,7 +321,7 @@ def _warning_lines(job: JobDetails) -> Iterator[str]:
     if job.is_crashing:
         yield "it keeps killing its worker"
     if job.is_hung:
-        yield "its handler is hung"
+        yield "its handler is hung: it is overdue, and still occupies a slot"
     if job.is_worker_gone:
         yield "its worker is gone"
 
@@ -346,6 +348,11 @@ def _step_lines(job: JobDetails) -> Iterator[str]:
         elif step.sleep is not None:
             detail = f"(sleep of {output.format_value(step.sleep)})"
         yield f"{output.format_value(step.created_at)}  {step.name}  {detail}"
+
+
+def _replay_lines(job: JobDetails) -> Iterator[str]:
+    for step in job.failed_steps:
+        yield f"{step.name} {'is repeated' if step.is_repeated else 'keeps its error, unless you pass --retry-steps'}"
 
 
 def _message_lines(job: JobDetails) -> Iterator[str]:
@@ -459,6 +466,10 @@ def workers_command(as_json: bool, url: str | None, schema: str | None) -> None:
             for topic, ids in worker.hung.items():
                 slots, jobs = pluralize(len(ids), "hung slot"), ", ".join(map(str, ids))
                 click.echo(output.escape(f"{worker.name} has {slots} of {topic}: {jobs}"))
+            if worker.uses_spare_slot:
+                click.echo(output.escape(f"{worker.name} runs a job in its spare slot, beside an overdue handler"))
+            for fault in worker.faults:
+                click.echo(output.escape(f"{worker.name} {describe_fault(fault)}"))
     else:
         click.echo("no live workers", err=True)
 

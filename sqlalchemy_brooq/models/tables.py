@@ -81,7 +81,10 @@ class StepKind(StrEnum):
     RESULT = "result"
     """The return value of a step."""
     FAILURE = "failure"
-    """The final failure of a step: an object with the ``error``, and whether the task has ``handled`` it."""
+    """The final failure of a step: an object with the ``error``, and whether the task has ``handled`` it.
+
+    Since 0.6.0, it also has the ``job_id`` and the ``attempt`` in which the step failed.
+    """
     RETRIED = "retried"
     """A handled failure whose step ``retry_steps`` repeats. If the step fails again, that failure is handled too."""
     SLEEP = "sleep"
@@ -140,4 +143,4 @@ WORKERS: Final = MovableTable(
     sa.Column("expires_at", sa.DateTime(timezone=True), nullable=False),
     sa.Column("hung", JSONB, nullable=False, server_default=text("'{}'::jsonb")),
 )
-"""The live workers, for display only. ``hung`` lists the worker's hung attempts by topic."""
+"""The live workers, for display only. `db.sql.workers` describes the contents of ``hung`` and ``limits``."""

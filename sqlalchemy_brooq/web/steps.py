@@ -13,6 +13,7 @@ from typing import Literal
 
 from sqlalchemy_brooq.admin.details import JobDetails, Message, Step
 from sqlalchemy_brooq.states import MAX_ERRORS, TERMINAL, JobState
+from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.web.formatting import format_duration, format_period, format_timestamp
 from sqlalchemy_brooq.web.timeline import BAR_WIDTH, MIN_SEGMENT_WIDTH
 
@@ -29,6 +30,8 @@ class Entry:
     is_current: bool = False
     has_value: bool = False
     """Whether `text` is a result, an error or a message, instead of a description."""
+    is_repeated: bool | None = None
+    """For a failed step of a dead or canceled job, whether a replay calls the step again."""
     x: int = 0
     width: int = 0
 
@@ -57,7 +60,8 @@ def _now(job: JobDetails) -> datetime:
 
 def _step_entry(job: JobDetails, step: Step) -> Entry:
     if step.error is not None:
-        return Entry("error", step.name, step.error, None, step.created_at, has_value=True)
+        is_repeated = next((each.is_repeated for each in job.failed_steps if each.name == step.name), None)
+        return Entry("error", step.name, step.error, None, step.created_at, has_value=True, is_repeated=is_repeated)
     if step.sleep is None:
         return Entry("step", step.name, step.result.text, None, step.created_at, has_value=True)
     end, now = step.created_at + step.sleep, _now(job)
@@ -88,8 +92,9 @@ def _next_entry(job: JobDetails) -> Entry:
         JobState.DEAD: "failed; a replay continues here",
         JobState.CANCELED: "canceled; a replay continues here",
     }
-    if any(step.error is not None for step in job.steps):
-        descriptions[JobState.DEAD] = "failed; a replay keeps each failed step that another step has followed"
+    if kept := sum(not step.is_repeated for step in job.failed_steps):
+        ending = "failed" if job.state is JobState.DEAD else "canceled"
+        descriptions[job.state] = f"{ending}; a replay keeps the stored error of {pluralize(kept, 'step')}"
     end = job.updated_at if job.state is JobState.FAILED else _now(job)
     return Entry("next", "Next step", descriptions[job.state], None, end, is_current=True)
 

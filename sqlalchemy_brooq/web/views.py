@@ -26,12 +26,14 @@ from sqlalchemy_brooq.admin.details import JobDetails
 from sqlalchemy_brooq.admin.jobs import InvalidQuery, JobPage, JobQuery, MatchCounts, QueryTimeout, ReplayChoices
 from sqlalchemy_brooq.admin.messages import parse_value
 from sqlalchemy_brooq.admin.redact import HIDDEN
+from sqlalchemy_brooq.admin.stalls import Stalls
 from sqlalchemy_brooq.admin.topics import TopicStatus
 from sqlalchemy_brooq.admin.workflows import Workflow
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
 from sqlalchemy_brooq.errors import InvalidJob
 from sqlalchemy_brooq.models import validate_topic
 from sqlalchemy_brooq.models.attribution import MAX_REASON_LENGTH, Attribution
+from sqlalchemy_brooq.models.faults import advise_on_fault, describe_fault
 from sqlalchemy_brooq.producer.replays import ReplayMode
 from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, UNSUCCESSFUL, JobState
 from sqlalchemy_brooq.web import charts, formatting, graph, steps, timeline
@@ -84,6 +86,8 @@ def _configure_templates(state: BlueprintSetupState) -> None:
         Chart=charts.Chart,
         DurationChart=charts.DurationChart,
         Sparkline=charts.Sparkline,
+        advise_on_fault=advise_on_fault,
+        describe_fault=describe_fault,
         counted_jobs_url=counted_jobs_url,
         now=lambda: datetime.now(UTC),
         timedelta=timedelta,
@@ -121,8 +125,8 @@ def _live_section(name: str, rule: str) -> Callable[[_GetContext], _GetContext]:
 
 @views.get("/")
 def overview() -> str:
-    """Show the statistics, charts, running jobs, failures and dead jobs."""
-    context = _with_failures(None, lambda: _summary_context() | _running_context() | _dead_context())
+    """Show the warnings, statistics, charts, failures and running jobs."""
+    context = _with_failures(None, lambda: _summary_context() | _running_context())
     return render_template("overview.html", **context)
 
 
@@ -323,7 +327,6 @@ def _summary_context() -> dict[str, Any]:
         "topics": _catch_timeout(lambda: order.sort(map(TopicRow, backend.list_topics()))),
         "order": order,
         "requested_page": request.args.get("page", type=int),
-        "holders": _catch_timeout(backend.list_holders),
         "invalid_schedules": _catch_timeout(backend.list_invalid_schedules),
         **_activity_context(),
         "topic": None,
@@ -362,8 +365,7 @@ def _activity_context() -> dict[str, Any]:
 @_live_section("running", "/parts/running")
 def _running_context() -> dict[str, Any]:
     running_jobs = _catch_timeout(current_backend().list_running, _OVERVIEW_LIST_SIZE + 1)
-    holders = _catch_timeout(current_backend().list_holders)
-    return {"running_jobs": running_jobs, "holders": holders, "limit": _OVERVIEW_LIST_SIZE}
+    return {"running_jobs": running_jobs, "limit": _OVERVIEW_LIST_SIZE}
 
 
 @_live_section("failures", "/parts/failures")
@@ -380,17 +382,7 @@ def _retention_context() -> dict[str, Any]:
 @_live_section("workers", "/workers/part")
 def _workers_context() -> dict[str, Any]:
     backend = current_backend()
-    return {
-        "workers": _catch_timeout(backend.list_workers),
-        "holders": _catch_timeout(backend.list_holders),
-        "unserved": _catch_timeout(backend.list_unserved),
-    }
-
-
-@_live_section("dead", "/parts/dead")
-def _dead_context() -> dict[str, Any]:
-    dead_jobs = _catch_timeout(current_backend().list_dead, _OVERVIEW_LIST_SIZE + 1)
-    return {"dead_jobs": dead_jobs, "limit": _OVERVIEW_LIST_SIZE}
+    return {"workers": _catch_timeout(backend.list_workers), "stalls": _catch_timeout(backend.find_stalls)}
 
 
 @_live_section("tabs", "/jobs/tabs")
@@ -471,10 +463,14 @@ def _with_failures(topic: str | None, get_context: _GetContext) -> dict[str, Any
 
 def _backlog_context(count_topics: Callable[[], list[stats.TopicOverview]]) -> dict[str, Any]:
     backend = current_backend()
-    return {
-        "backlog": _catch_timeout(lambda: backlog.Backlog(backend.get_traffic(), count_topics())),
-        "max_age": backend.get_max_age(),
-    }
+    stalls = _catch_timeout(backend.find_stalls)
+
+    def forecast() -> backlog.Backlog:
+        traffic, topics = backend.get_traffic(), count_topics()
+        unclaimed = {each.topic for each in topics if isinstance(stalls, Stalls) and stalls.is_unclaimed(each.topic)}
+        return backlog.Backlog(traffic, topics, unclaimed)
+
+    return {"stalls": stalls, "backlog": _catch_timeout(forecast), "max_age": backend.get_max_age()}
 
 
 def _workflow_context(details: JobDetails) -> dict[str, Any]:

@@ -57,6 +57,14 @@ def test_trend_and_forecast(facts: dict[str, Any], trend: object, minutes_left: 
     assert (backlog.trend, backlog.time_left / MINUTE) == (trend, minutes_left)
 
 
+def test_topic_that_runs_in_a_spare_slot_has_no_forecast_but_is_not_stalled() -> None:
+    in_spare_slot = make_backlog(are_all_slots_hung=True)
+
+    assert (in_spare_slot.unestimated, in_spare_slot.stalled) == (1_200, {})
+    assert make_backlog(done=[60, 0, 0], are_all_slots_hung=True).stalled == {"t": 1_200}
+    assert make_backlog(are_all_slots_hung=True, hung=2, in_flight=2).stalled == {"t": 1_200}
+
+
 def test_long_jobs_are_not_called_stalled() -> None:
     assert make_backlog(done=[]).stalled == {"t": 1_200}
     assert make_backlog(done=[], in_flight=2).stalled == {}

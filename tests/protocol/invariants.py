@@ -74,8 +74,9 @@ def check_change(change: Change) -> None:
     assert change.changed() <= MUTABLE_COLUMNS[change.event] | {"state", "updated_at"}
     if change.event in (Event.FAILED, Event.DEAD):  # exactly one entry per failure, even if a response is lost
         *earlier, entry = new.errors
+        attempt = new.attempts if change.event is Event.DEAD else old.attempts  # see check_outcome()
         assert earlier == (old.errors or [])[-9:]
-        assert (entry["attempt"], entry["worker"], entry["error"]) == (old.attempts, old.locked_by, new.last_error)
+        assert (entry["attempt"], entry["worker"], entry["error"]) == (attempt, old.locked_by, new.last_error)
 
 
 def check_claim(change: Change) -> None:
@@ -94,7 +95,7 @@ def check_outcome(change: Change, outcome: Outcome) -> None:
     if outcome.next_batch:
         assert (new.attempts, new.requeues, new.available_at) == (0, 0, change.statement_at)
     else:
-        assert new.attempts == max(old.attempts - outcome.refund, 0)
+        assert new.attempts == max((outcome.attempt or old.attempts) - outcome.refund, 0)
         assert new.requeues == old.requeues
         assert new.available_at == (old.available_at if outcome.delay is None else change.at + outcome.delay)
     if old.state == JobState.PROCESSING:
@@ -238,6 +239,8 @@ class Invariants(RuleBasedStateMachine):
             assert written is not None
             check_outcome(change, written)
             self.counters[change.id].refunds += written.refund
+            if written.attempt:
+                self.counters[change.id].claims += written.attempt - change.old.attempts
             if written.next_batch:
                 del self.counters[change.id]
             self.record_end(change)

@@ -60,6 +60,12 @@ def plain_text(page: str) -> str:
     return " ".join(html.unescape(re.sub("<.+?>", "", page)).split())
 
 
+def top_warnings(engine: Engine, path: str = "/") -> dict[str, str]:
+    """Return the text of each notice about stopped work by its ID, from a new dashboard that has cached nothing."""
+    notices = re.findall(r' stall" id="(.+?)">(.*?)</p>', ApiClient(engine).get_page(path), re.DOTALL)
+    return {name: plain_text(notice) for name, notice in notices}
+
+
 def topic_headings(page: str) -> list[str]:
     return list(map(plain_text, re.findall('<a class="topic" id="topic-.+?</th>', page)))
 

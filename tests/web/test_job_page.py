@@ -12,9 +12,11 @@ from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.web import Role, auth, create_app
-from tests.support.dashboard import graph_nodes
-from tests.support.incident import insert_child, update_job
-from tests.support.queues import count_by_state
+from tests.support.catalogs import run_sql
+from tests.support.commands import invoke
+from tests.support.dashboard import graph_nodes, plain_text
+from tests.support.incident import insert_child, insert_steps, update_job
+from tests.support.queues import count_by_state, count_rows
 from tests.support.rows import insert_jobs
 from tests.support.sample_workflow import STEPS_JOB_ID, add_edges, insert_sample_steps
 from tests.support.web import CSRF_TOKEN, READ_TOKEN, ApiClient, bearer, make_client
@@ -91,6 +93,35 @@ def test_steps_end_where_the_job_stands(engine: Engine) -> None:
 
     update_job(engine, STEPS_JOB_ID, state="dead", receiving=None)
     assert step_rows(ApiClient(engine).get_page(path))[-1].startswith("Next step stopped here failed; a replay keeps")
+
+
+@pytest.mark.parametrize(
+    ("state", "meta", "repeated"),
+    [
+        ("dead", {"ended_by_step": True}, ["last"]),
+        pytest.param("canceled", {}, [], marks=pytest.mark.extended),
+    ],
+)
+def test_page_says_which_failed_steps_a_replay_repeats(
+    engine: Engine, api: ApiClient, state: str, meta: dict[str, Any], repeated: list[str]
+) -> None:
+    (job_id,) = insert_jobs(engine, state)
+    update_job(engine, job_id, meta=meta)
+    handled = {"early": True, "last": False}
+    insert_steps(engine, job_id, {name: {"error": '"E: x"', "handled": handled[name]} for name in handled}, "failure")
+    run_sql(engine, "UPDATE brooq_step SET created_at = now() - interval '1 h' WHERE name = 'early'")
+    insert_steps(engine, job_id, dict.fromkeys(map(str, range(19)), 1))  # "early" is not among the latest steps
+    page, steps = api.get_page(f"/jobs/{job_id}"), api.get(f"jobs/{job_id}")["failed_steps"]
+
+    copy = api.post(f"jobs/{job_id}/replay")["replays"][str(job_id)]["id"]
+
+    copied = count_rows(engine, f"brooq_step WHERE job_id = '{copy}' AND kind = 'failure'")
+    assert [step["name"] for step in steps if step["is_repeated"]] == repeated
+    assert sum(not step["is_repeated"] for step in steps) == copied
+    assert re.search("Replay does not repeat . failed steps?: early", plain_text(page))
+    (last,) = (row for row in step_rows(page) if row.startswith("last"))
+    assert ("Replay repeats it" if repeated else "Replay does not repeat it") in last
+    assert "early keeps its error" in invoke("show", str(job_id), url=engine.url).out
 
 
 @pytest.mark.extended

@@ -1,4 +1,4 @@
-"""The examples in the docs that mount the dashboard in Flask, FastAPI and Django."""
+"""The examples in the docs that mount the dashboard in Flask, FastAPI, Litestar and Django."""
 
 from __future__ import annotations
 
@@ -84,6 +84,19 @@ def test_mount_in_fastapi(example: ModuleType, engine: Engine) -> None:
     forged = AsgiClient(example.app, user="forged")
     assert forged.get("/queue/api/topics").status_code == 403
     asyncio.run(example.engine.dispose())
+
+
+@pytest.mark.parametrize("example", ["dashboard_litestar"], indirect=True)
+def test_mount_in_litestar(example: ModuleType, engine: Engine) -> None:
+    for user, can_write in (("ada", True), ("bob", False)):
+        client = AsgiClient(example.app)
+        assert client.get("/queue/api/topics").status_code == 403
+        assert client.post("/login", params={"user": user}).status_code == 303
+        assert_access(client, engine, can_write=can_write)
+    assert client.get("/queue").headers["location"].endswith("/queue/")
+    assert 'href="/queue/static/app.css' in client.get("/queue/").text
+    assert client.get("/queue/static/app.css").status_code == 200
+    assert client.get("/queued").status_code == 404
 
 
 @pytest.mark.parametrize("example", ["dashboard_django"], indirect=True)

@@ -109,7 +109,7 @@ def backend_queries(backend: Backend) -> Iterator[Callable[[], Any]]:
     yield backend.get_retention
     yield partial(backend.get_ready_keys, "history-3")
     yield partial(backend.list_running, 20)
-    yield partial(backend.list_dead, 20)
+    yield backend.find_stalls
     for name, query in QUERIES.items():
         yield partial(backend.list_jobs, query, None, 50)
         if name != "all":  # an unfiltered count stops early and needs no index

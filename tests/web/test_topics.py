@@ -15,7 +15,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import stats
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, invoke_json
-from tests.support.dashboard import plain_text, topic_headings, topic_reasons
+from tests.support.dashboard import plain_text, top_warnings, topic_headings, topic_reasons
 from tests.support.incident import insert_worker
 from tests.support.rows import hold_keys, insert_jobs
 from tests.support.web import ApiClient, bearer
@@ -218,7 +218,8 @@ def test_limits_and_slots_hold_ready_jobs_back(engine: Engine, api: ApiClient) -
     assert link(api.get_page(PAGE), "obstacle-worker_gone") == f"/jobs/{abandoned}"
     assert MARKUP not in api.get_page(PAGE) + api.get_page("/")
     assert {each["worker"]: each["is_gone"] for each in api.get("holders")["holders"]} == {MARKUP: True, "w1": False}
-    assert plain_text(api.get_page("/parts/running")).count(f"gone {MARKUP}") == 2
+    assert plain_text(api.get_page("/parts/running")).count(f"gone {MARKUP}") == 1
+    assert MARKUP in top_warnings(engine)["gone"]
 
 
 @pytest.mark.extended

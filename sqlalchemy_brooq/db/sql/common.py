@@ -181,9 +181,11 @@ def materialized(rows: AnySelect) -> AnySelect:
     return select(rows.cte(nesting=True).prefix_with("MATERIALIZED"))
 
 
-def append_error(error: ColumnElement[str], traceback: ColumnElement[str]) -> ColumnElement[Any]:
+def append_error(
+    error: ColumnElement[str], traceback: ColumnElement[str], attempt: ColumnElement[int] = JOB.c.attempts
+) -> ColumnElement[Any]:
     """Return the ``errors`` of a running job with an entry for its current attempt, keeping the last `MAX_ERRORS`."""
-    entry = json_object(attempt=JOB.c.attempts, at=func.now(), worker=JOB.c.locked_by, error=error, traceback=traceback)
+    entry = json_object(attempt=attempt, at=func.now(), worker=JOB.c.locked_by, error=error, traceback=traceback)
     entries = case((is_json(JOB.c.errors, "array"), JOB.c.errors), else_=func.jsonb_build_array()).concat(entry)
     return func.jsonb_path_query_array(entries, literal_column(f"'$[last - {MAX_ERRORS - 1} to last]'"))
 

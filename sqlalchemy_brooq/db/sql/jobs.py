@@ -39,7 +39,14 @@ from sqlalchemy_brooq.db.sql.common import (
 )
 from sqlalchemy_brooq.db.sql.dependencies import failure
 from sqlalchemy_brooq.db.sql.messages import messages_and_waits
-from sqlalchemy_brooq.db.sql.replays import IS_CLEARED, IS_REPLAY, REPLAY, has_replay, predecessors
+from sqlalchemy_brooq.db.sql.replays import (
+    IS_CLEARED,
+    IS_REPLAY,
+    REPLAY,
+    has_replay,
+    is_repeated_by_replay,
+    predecessors,
+)
 from sqlalchemy_brooq.db.sql.steps import kind_literal, of_kind
 from sqlalchemy_brooq.db.sql.workers import handler_hung, worker_gone
 from sqlalchemy_brooq.models import DEPENDENCY, JOB, MESSAGE, OPTION_COLUMNS, STEP, StepKind
@@ -228,6 +235,13 @@ def latest_steps(job_id: UUID, limit: int) -> AnySelect:
     error = case((is_failure, step.data["error"].astext)).label("error")
     created_at = clamp_timestamp(step.created_at).label("created_at")
     return select(step.name, step.kind, created_at, value, error, step.total).order_by(step.created_at.desc())
+
+
+def failed_steps(job_id: UUID, limit: int) -> AnySelect:
+    """Select the steps of a job that have failed for good, oldest first: (name, is_repeated)."""
+    steps = select(STEP.c.name, is_repeated_by_replay().is_(true()).label("is_repeated"))
+    steps = steps.where(STEP.c.job_id == job_id, of_kind(StepKind.FAILURE))
+    return steps.order_by(STEP.c.created_at, STEP.c.name).limit(limit)
 
 
 def latest_messages(job_id: UUID, limit: int) -> AnySelect:

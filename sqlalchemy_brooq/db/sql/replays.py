@@ -136,6 +136,11 @@ def find_copy_of_deleted() -> AnySelect:
     return select(JOB.c.id).where(in_array(JOB.c.topic, topics), in_range, is_copy)
 
 
+def is_repeated_by_replay() -> ColumnElement[bool]:
+    """Match the failed steps that a plain replay repeats: the task did not handle them, and a failure ended the job."""
+    return _is_unhandled(STEP.c.data) & _was_ended_by_step(STEP)
+
+
 def _start_of_copy() -> ColumnElement[Any]:
     """Return the ``available_at`` of a copy: now, or the original's time if it was canceled while scheduled for later.
 
@@ -173,9 +178,9 @@ def _with_copied_progress(new_jobs: AnySelect) -> Executable:
         copied = insert(table).from_select(list(values), materialized(rows)).on_conflict_do_nothing()
         return copied.cte(f"copied_{table.name}")
 
-    # A failure is repeated by leaving out its row, if the task did not handle it and a failure has ended the job.
+    # A failure is repeated by leaving out its row.
     is_failure, retries_all = of_kind(StepKind.FAILURE), STEP.c.job_id == any_(_RETRY_STEPS_IDS)
-    is_repeated = is_failure & _is_unhandled(STEP.c.data) & (retries_all | _was_ended_by_step(STEP))
+    is_repeated = is_failure & (is_repeated_by_replay() | (retries_all & _is_unhandled(STEP.c.data)))
     kind = case((is_failure & retries_all, kind_literal(StepKind.RETRIED)), else_=STEP.c.kind)
     waits_again = MESSAGE.c.timed_out & _is_unhandled(MESSAGE.c.value) & _was_ended_by_step(MESSAGE)
     return new_jobs.add_cte(copy_rows(STEP, is_repeated, kind=kind), copy_rows(MESSAGE, waits_again))

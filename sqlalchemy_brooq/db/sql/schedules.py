@@ -167,6 +167,22 @@ def invalid() -> AnySelect:
     return select(_C.name, _C.last_error).where(_status() == "invalid").order_by(_C.name)
 
 
+def paused(limit: int) -> AnySelect:
+    """Select the names of the first *limit* paused schedules, and how many there are: (name, total)."""
+    rows = select(_C.name, func.count().over().label("total")).where(_C.paused, IS_DECLARED.is_not(False))
+    return rows.order_by(_C.name).limit(limit)
+
+
+def late(wait: timedelta, limit: int) -> AnySelect:
+    """Select up to *limit* schedules whose tick has been due for *wait*, latest last: (name, seconds).
+
+    Unlike `lateness`, this includes the schedules that no worker declares any more, as when none is running.
+    """
+    seconds = cast(func.extract("epoch", func.now() - clamp_timestamp(_C.next_at)), Float).label("seconds")
+    is_late = _C.next_at <= func.now() - common.exact_interval(wait), ~_C.paused, _C.last_error.is_(None)
+    return select(_C.name, seconds).where(*is_late).order_by(_C.next_at, _C.name).limit(limit)
+
+
 def _status() -> ColumnElement[str]:
     inactive = (_C.paused, "paused"), (~IS_DECLARED, "undeclared"), (_C.last_error.is_not(None), "invalid")
     return case(*inactive, else_="active")

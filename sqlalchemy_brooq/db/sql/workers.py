@@ -1,7 +1,12 @@
 """Statements for the list of workers. It is for display only: claims and leases never read it.
 
 The column ``hung`` has a list of attempts for each topic, such as ``{"email": [{"job_id": ..., "claimed_at": ...}]}``.
-``claimed_at`` is a Unix time. It tells a hung attempt from a retry of the same job on the same worker.
+``claimed_at`` is a Unix time. It tells a hung attempt from a retry of the same job on the same worker. A handler is
+listed as soon as it is overdue. The entries have ``"spare": true`` while the worker runs a job in its spare slot.
+
+The column ``limits`` has the limits of each topic. While a worker has a `Fault`, it also has the key `FAULTS`, with the
+topics that each fault keeps the worker from claiming: ``{"(faults)": {"eventloop": ["fetch"]}}``. No topic can have
+that name, so 0.5.0 ignores it.
 """
 
 from __future__ import annotations
@@ -10,8 +15,8 @@ from collections.abc import Collection, Mapping
 from datetime import timedelta
 from typing import Any, Final
 
-from sqlalchemy import and_, delete, exists, func, literal_column, or_, select, true
-from sqlalchemy.dialects.postgresql import insert
+from sqlalchemy import Text, and_, case, delete, exists, func, literal_column, or_, select, true
+from sqlalchemy.dialects.postgresql import JSONB, insert
 from sqlalchemy.sql.expression import ColumnElement, Executable
 
 from sqlalchemy_brooq.db.sql.common import NOW, AnySelect, json_object, leased
@@ -20,6 +25,10 @@ from sqlalchemy_brooq.models import JOB, WORKERS
 STOPPING: Final[Mapping[str, Any]] = {"topics": [], "limits": {}, "slots": 0}
 """The column values that mark a worker as stopping: it claims no more jobs, but may still be running some."""
 
+FAULTS: Final = "(faults)"
+
+_FAULTS_KEY: Final = literal_column(f"'{FAULTS}'::text", Text())
+_LIMITS: Final = WORKERS.c.limits.op("-", return_type=JSONB)(_FAULTS_KEY).label("limits")
 _IS_PRESENT: Final = WORKERS.c.expires_at > func.now()
 _IS_LIVE: Final = and_(_IS_PRESENT, WORKERS.c.slots > 0)
 _HUNG_SLOTS: Final = func.jsonb_array_length(func.jsonb_path_query_array(WORKERS.c.hung, literal_column("'$.*[*]'")))
@@ -48,9 +57,12 @@ def present() -> AnySelect:
     working = select(JOB.c.locked_by, func.count().label("jobs")).where(leased(), ~handler_hung())
     leases = working.group_by(JOB.c.locked_by).subquery()
     # The leases beyond the slots are prefetched jobs.
-    busy = func.least(func.coalesce(leases.c.jobs, 0) + _HUNG_SLOTS, func.nullif(WORKERS.c.slots, 0))
-    columns = WORKERS.c["name", "host", "version", "topics", "limits", "slots", "hung", "started_at", "seen_at"]
-    workers = select(*columns, busy.label("busy"), (~_IS_LIVE).label("is_stopping"), NOW.label("as_of"))
+    spare = case((func.jsonb_path_exists(WORKERS.c.hung, literal_column("'$.*[*].spare'")), 1), else_=0)
+    busy = func.least(func.coalesce(leases.c.jobs, 0) + _HUNG_SLOTS, func.nullif(WORKERS.c.slots, 0) + spare)
+    faults = func.coalesce(func.jsonb_extract_path(WORKERS.c.limits, _FAULTS_KEY), json_object(), type_=JSONB)
+    columns = WORKERS.c["name", "host", "version", "topics", "slots", "hung", "started_at", "seen_at"]
+    workers = select(*columns, _LIMITS, faults.label("faults"), busy.label("busy"))
+    workers = workers.add_columns((~_IS_LIVE).label("is_stopping"), NOW.label("as_of"))
     workers = workers.outerjoin_from(WORKERS, leases, leases.c.locked_by == WORKERS.c.name)
     return workers.where(_IS_PRESENT).order_by(WORKERS.c.name)
 
@@ -74,15 +86,16 @@ def topics_with_all_slots_hung() -> AnySelect:
 
 
 def handler_hung() -> ColumnElement[bool]:
-    """Match the running jobs whose current attempt is hung."""
+    """Match the jobs whose latest attempt is hung. A job may have been canceled or failed meanwhile."""
     attempt = json_object(job_id=JOB.c.id, claimed_at=func.extract("epoch", JOB.c.claimed_at))
     is_listed = WORKERS.c.hung.contains(func.jsonb_build_object(JOB.c.topic, func.jsonb_build_array(attempt)))
-    return and_(leased(), exists().where(WORKERS.c.name == JOB.c.locked_by, _IS_PRESENT, is_listed).correlate(JOB))
+    is_its_worker = JOB.c.locked_by.is_(None) | (WORKERS.c.name == JOB.c.locked_by)
+    return exists().where(is_its_worker, _IS_PRESENT, is_listed).correlate(JOB)
 
 
 def declared_limits() -> AnySelect:
     """Select (topics, limits) of the live workers, newest first."""
-    return select(WORKERS.c.topics, WORKERS.c.limits).where(_IS_LIVE).order_by(WORKERS.c.started_at.desc())
+    return select(WORKERS.c.topics, _LIMITS).where(_IS_LIVE).order_by(WORKERS.c.started_at.desc())
 
 
 def worker_gone() -> ColumnElement[bool]:

@@ -75,6 +75,8 @@ class StepRecords:
 
         `save_result` removes an entry when it marks that failure as handled.
         """
+        self.failed_attempts: dict[str, int] = {}
+        """The attempt in which each step has failed for good, for the failures that the task has seen."""
         self._claim = attempt.claim
         self.tracker = tracker
         self._store = store
@@ -97,7 +99,10 @@ class StepRecords:
         if stored := self._find_result_or_sleep(name):
             return str(stored.data)
         failure = self._load_steps().get((StepKind.FAILURE, name))
-        return None if failure is None else StepFailed(name, json.loads(json.loads(failure.data)["error"]))
+        if failure is None:
+            return None
+        self._note_failure(name, failure.data)
+        return StepFailed(name, json.loads(json.loads(failure.data)["error"]))
 
     def save_result(
         self, name: str, value: str, handled: Collection[StepKey] = (), kind: StepKind = StepKind.RESULT
@@ -122,13 +127,19 @@ class StepRecords:
         claim_state(self._claim).has_progressed = True
         return str(row.data)
 
-    def save_failure(self, name: str, error: str, handled: Collection[StepKey]) -> StepFailed:
-        """Like `save_result`, for the final failure of a step. Return the exception that the task gets for it."""
+    def save_failure(self, name: str, error: str, attempt: int, handled: Collection[StepKey]) -> StepFailed:
+        """Like `save_result`, for a step that has failed for good in *attempt*. Return the exception for the task."""
         # If a refund has followed this step's earlier failure, it is stored already, and will not mark this failure.
         is_handled = (StepKind.RETRIED, name) in self._load_steps()
         # JSON within a string is ASCII, so the database accepts it whatever its encoding is.
-        self.save_result(name, json.dumps({"error": json.dumps(error), HANDLED: is_handled}), handled, StepKind.FAILURE)
+        failure = {"error": json.dumps(error), HANDLED: is_handled, "job_id": str(self._claim.id), "attempt": attempt}
+        self._note_failure(name, self.save_result(name, json.dumps(failure), handled, StepKind.FAILURE))
         return StepFailed(name, error)
+
+    def _note_failure(self, name: str, data: str) -> None:
+        failure = json.loads(data)
+        if failure.get("job_id") == str(self._claim.id):  # a replay has its original's failures, but its own attempts
+            self.failed_attempts[name] = failure["attempt"]
 
     def sleep(self, name: str, duration: DurationLike) -> datetime | None:
         """Start a sleep unless it has begun earlier. Return when it ends, or ``None`` if it is over."""

@@ -27,9 +27,10 @@ from tests.support.browser import (
     refresh_until,
     save_screenshot,
 )
-from tests.support.incident import BLOCKED_JOB_ID, insert_sample_incident
+from tests.support.incident import BLOCKED_JOB_ID, insert_sample_incident, insert_steps, insert_worker
 from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import count_by_state
+from tests.support.rows import insert_jobs
 from tests.support.sample_jobs import DEAD_JOB_ID, RUNNING_JOB_ID, SCHEDULED_JOB_ID, insert_sample_jobs
 from tests.support.sample_workflow import (
     BACKFILL_JOB_ID,
@@ -125,6 +126,28 @@ def test_workflows_are_accessible(engine: Engine, serve: Serve, open_page: OpenP
     expect(page.locator("#graph [aria-current]")).to_be_in_viewport()
     page.click(".node-blocking")
     expect(page.get_by_role("heading", level=1)).to_have_text("album.geotag")
+
+
+def test_phone_shows_warnings_first_and_repaired_failures_last(
+    engine: Engine, serve: Serve, open_page: OpenPage
+) -> None:
+    insert_worker(engine, limits={"(faults)": {"eventloop": ["t"]}})
+    (job_id,) = insert_jobs(engine, "dead", last_error="'E: x'")
+    insert_steps(engine, job_id, {f"part-{n}": {"error": '"E: x"', "handled": n > 0} for n in range(30)}, "failure")
+    page = open_page(serve())
+    page.set_viewport_size(PHONE)
+    are_failures_first = "failures.getBoundingClientRect().top < topics.getBoundingClientRect().top"
+
+    expect(page.locator("#fault-1")).to_be_in_viewport(ratio=1)
+    assert find_violations(page) == []
+    assert page.evaluate(are_failures_first)
+    overview = page.url
+    page.goto(f"{overview.rstrip('/')}/jobs/{job_id}")
+    assert find_violations(page) == []
+    page.click("#replay")
+    expect(page.locator(".flash")).to_contain_text("replayed")
+    page.goto(overview)
+    assert not page.evaluate(are_failures_first)
 
 
 def test_dashboard_works_without_javascript(engine: Engine, serve: Serve, open_page: OpenPage) -> None:

@@ -70,7 +70,7 @@ def test_job_data_is_escaped(engine: Engine, serve: Serve, open_page: OpenPage) 
     page.on("request", lambda request: requests.append(request.url))
     expect(page.locator(".topics")).to_contain_text(ATTACKS["script"])
     expect(page.locator("#running")).to_contain_text(ATTACKS["image"])
-    expect(page.locator("#dead")).to_contain_text(ATTACKS["svg"][:20])
+    expect(page.locator("#failures")).to_contain_text(ATTACKS["svg"][:20])
     assert_no_overflow(page)
 
     for job in jobs:

@@ -88,6 +88,59 @@ def test_replay_repeats_a_failure_only_if_it_ended_the_task(
     assert finish(session, queue, replay(session, job)) == outcomes
 
 
+def history(job: Job) -> list[int]:
+    return [entry["attempt"] for entry in job.errors or ()]
+
+
+@pytest.mark.parametrize(
+    ("failing", "afterwards", "attempts"),
+    [
+        (["ship"], lambda service: None, [1, 2, 3]),
+        (["ship"], lambda service: brooq.current_claim().sleep("pause", "1h"), [1, 2, 3]),
+        pytest.param(["ship"], lambda service: service.step("refund"), [1, 2, 3], marks=EXTENDED),
+        pytest.param(["ship", "refund"], lambda service: service.step("refund"), [1, 2, 1, 2, 3], marks=EXTENDED),
+        pytest.param(["ship"], lambda service: throw(brooq.FailJob()), [1, 2, 3], marks=EXTENDED),
+    ],
+    ids=["at once", "resumed", "refunded", "failed refund", "own error"],
+)
+def test_dead_job_shows_the_attempt_in_which_its_step_failed(
+    session: Session, queue: brooq.Queue, failing: list[str], afterwards: Callable[[Service], Any], attempts: list[int]
+) -> None:
+    service = Service(*failing)
+
+    @queue.handler("t")
+    def handle(_claim: Claim) -> None:
+        try:
+            service.step("ship")
+        except StepFailed:
+            afterwards(service)
+            raise
+
+    finish(session, queue, job := Job("t"))
+
+    assert (job.state, job.attempts, history(job)) == ("dead", 3, attempts)
+
+
+@EXTENDED
+def test_attempts_that_a_step_did_not_use_are_not_replaced(session: Session, queue: brooq.Queue) -> None:
+    service, permanent = Service("ship"), Service("ship", error=brooq.FailJob)
+    queue.register("t", lambda claim: fulfil(service))
+
+    @queue.handler("u")
+    def fail_on_its_own(_claim: Claim) -> None:
+        try:
+            permanent.step("ship")
+        except StepFailed as error:
+            raise OSError from error
+
+    finish(session, queue, original := Job("t"))
+    finish(session, queue, copy := replay(session, original))
+    finish(session, queue, other := Job("u"))
+
+    assert (copy.attempts, history(copy)) == (1, [1])
+    assert (other.attempts, history(other)) == (3, [1, 2, 3])
+
+
 def chain() -> None:
     brooq.current_claim().chain(Job("next"))
 

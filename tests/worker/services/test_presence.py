@@ -13,10 +13,11 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq.worker.services import presence
+from sqlalchemy_brooq.worker.services import loopmonitor, presence
 from tests.support.catalogs import run_sql
+from tests.support.checks import findings_for, single_problem
 from tests.support.commands import RunningWorker, invoke, invoke_json, render_url
-from tests.support.dashboard import job_reason, plain_text, topic_reasons
+from tests.support.dashboard import job_reason, plain_text, top_warnings, topic_headings, topic_reasons
 from tests.support.incident import insert_worker
 from tests.support.queues import MakeQueue, all_settled, count_rows
 from tests.support.rows import insert_jobs
@@ -104,6 +105,75 @@ def test_hung_slots_are_busy_with_and_without_a_lease(
     finally:
         release.set()
     eventually(lambda: slots() == [(0, 0)])
+
+
+@pytest.mark.parametrize("cause", ["timeout", pytest.param("cancellation", marks=pytest.mark.extended)])
+def test_overdue_handler_is_shown_before_it_affects_the_health(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, cause: str
+) -> None:
+    monkeypatch.setattr(presence, "CHECK_INTERVAL", 0.05)
+    started, release, api = threading.Event(), threading.Event(), ApiClient(engine)
+    queue = make_queue(engine, watchdog_grace="1h", max_execution_timeout="2h")
+
+    @queue.handler("t", attempt_timeout="50ms" if cause == "timeout" else "1h")
+    def hang(_claim: brooq.Claim) -> None:
+        started.set()
+        release.wait()
+
+    (job_id,) = insert_jobs(engine, "pending")
+    queue.start()
+    try:
+        eventually(started.is_set)
+        if cause == "cancellation":
+            api.post(f"jobs/{job_id}/cancel")
+        eventually(lambda: "hung" in top_warnings(engine))
+
+        assert topic_headings(api.get_page("/")) == ["t hung 1 slot"]
+        assert "Its handler is hung" in api.get_page(f"/jobs/{job_id}")
+        assert str(job_id) in single_problem(engine, "stalls").text
+        assert (health := queue.health())
+        assert (health.healthy, health.hung) == (True, 0)
+    finally:
+        release.set()
+    eventually(lambda: not top_warnings(engine))
+
+
+def test_blocked_event_loop_is_shown(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(presence, "CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(loopmonitor, "BLOCKED_AFTER", 0.2)
+    monkeypatch.setattr(loopmonitor.LoopMonitor, "period", 0.05)
+    release, queue = threading.Event(), make_queue(engine)
+    queue.register("sync", lambda _claim: None)
+
+    @queue.handler("t")
+    async def block(_claim: brooq.Claim) -> None:
+        release.wait()
+
+    insert_jobs(engine, "pending")
+    queue.start()
+    try:
+        eventually(lambda: [each["faults"] for each in invoke_json(engine.url, "workers")] == [{"eventloop": ["t"]}])
+
+        assert "blocked event loop" in top_warnings(engine)["fault-1"]
+        assert "blocked event loop" in single_problem(engine, "stalls").text
+        assert "blocked event loop" in invoke("workers", url=engine.url).out
+    finally:
+        release.set()
+    eventually(lambda: not top_warnings(engine))
+
+
+@pytest.mark.extended
+def test_worker_that_cannot_claim_is_shown(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine)
+    queue.register("t", lambda _claim: None)
+    queue.start()
+    run_sql(engine, "ALTER TABLE job RENAME COLUMN receiving TO renamed")
+    insert_jobs(engine, "pending", available_at="now()")
+
+    eventually(lambda: "cannot claim jobs" in invoke("workers", url=engine.url).out)
+    assert any("cannot claim jobs" in finding.text for finding in findings_for(engine, "stalls"))
+    run_sql(engine, "ALTER TABLE job RENAME COLUMN renamed TO receiving")
+    eventually(lambda: not top_warnings(engine))
 
 
 @pytest.mark.extended

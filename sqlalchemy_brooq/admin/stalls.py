@@ -1,0 +1,148 @@
+"""The ways in which work can stop without a job failing, for the top of the dashboard's pages and for ``check``."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
+
+from sqlalchemy import Executable
+
+from sqlalchemy_brooq.admin.backlog import LATE_SECONDS
+from sqlalchemy_brooq.admin.jobs import fetch_rows
+from sqlalchemy_brooq.admin.stats import MAX_AGE, LeaseHolder, LiveWorker, lease_holders, live_workers
+from sqlalchemy_brooq.config.options import RATE_LIMITS
+from sqlalchemy_brooq.db.sql import holds as holds_sql
+from sqlalchemy_brooq.db.sql import schedules as schedules_sql
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.db.sql.limits import fifo_head
+from sqlalchemy_brooq.db.transactions import Transactions
+from sqlalchemy_brooq.models.faults import Fault
+
+LATE: Final = timedelta(seconds=LATE_SECONDS)
+IDLE_PERIOD: Final = timedelta(seconds=10)
+IDLE_SHARE: Final = 0.2
+"""A worker is idle if its free slots were in use for less than this share of the last `IDLE_PERIOD`.
+
+A free slot alone proves nothing, because a busy worker also has one between two jobs.
+"""
+MAX_FIFO_TOPICS: Final = 10
+MAX_FIFO_KEYS: Final = 3
+"""How many keys of a topic are examined. The jobs of a key that has stopped soon become the oldest."""
+MAX_SCHEDULES: Final = 5
+
+_Fetch: TypeAlias = Callable[[Executable], Sequence[Any]]
+
+
+class BlockedKey(NamedTuple):
+    """A FIFO key of *topic* whose ready jobs have waited for *seconds*, behind the job *job_id*, which is not ready."""
+
+    topic: str
+    job_id: UUID
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Stalls:
+    """What keeps work from being done now. In a healthy installation, only `workers` is not empty."""
+
+    workers: list[LiveWorker]
+    """The live workers, without those that are stopping."""
+    unserved: list[str]
+    """The topics with ready jobs and no live worker."""
+    hung: dict[str, list[UUID]]
+    """The jobs whose handlers are overdue, by topic."""
+    gone: list[LeaseHolder]
+    """The workers that have disappeared, and still hold jobs."""
+    faults: dict[str, list[LiveWorker]]
+    """The workers that report a `Fault`, by the one that matters most."""
+    unclaimed: list[str]
+    """The topics whose late jobs a worker leaves alone although it has a free slot, for no known reason."""
+    blocked_keys: list[BlockedKey]
+    """At most one for each topic."""
+    paused: dict[str, timedelta]
+    """The paused topics that have ready jobs, and how long they have been paused."""
+    held: list[str]
+    """The topics that a handler has put on hold, and whose ready jobs are late."""
+    late_ticks: dict[str, float]
+    """If no worker is alive, some of the schedules whose tick is late, and by how many seconds."""
+    paused_schedules: list[str]
+    """The first few of the `paused_schedule_count` paused schedules."""
+    paused_schedule_count: int
+
+    def is_unclaimed(self, topic: str) -> bool:
+        """Return whether the jobs of *topic* are `unclaimed`, or none of its workers can claim them."""
+        return topic in self.unclaimed or not any(worker.can_claim(topic) for worker in self.workers)
+
+
+def find_stalls(transactions: Transactions, late: timedelta = LATE, *, timeout: timedelta) -> Stalls:
+    """Return what keeps work from being done. A job or a tick counts as late once it has waited for *late*."""
+    fetch = partial(fetch_rows, transactions, timeout=timeout)
+    present = live_workers(transactions, timeout=timeout)
+    workers = [worker for worker in present if not worker.is_stopping]
+    ages = {topic: seconds for topic, seconds in fetch(stats_sql.ready_ages()) if seconds is not None}
+    paused = {row.topic: row.as_of - row.paused_at for row in fetch(stats_sql.paused()) if row.topic in ages}
+    late_topics = sorted(topic for topic, age in ages.items() if age >= late.total_seconds() and topic not in paused)
+    holds = {row.topic: row for row in fetch(holds_sql.active(late_topics))} if late_topics else {}
+    held = [topic for topic in late_topics if topic in holds and holds[topic].topic_until]
+    hung, faults = defaultdict[str, list[UUID]](list), defaultdict[str, list[LiveWorker]](list)
+    for worker in present:
+        for topic, job_ids in worker.hung.items():
+            hung[topic] += job_ids
+        if worker.faults:  # several faults usually have one cause
+            faults[next((each.value for each in Fault if each in worker.faults), min(worker.faults))].append(worker)
+    paused_schedules = fetch(schedules_sql.paused(MAX_SCHEDULES))
+    return Stalls(
+        workers=workers,
+        unserved=[row.topic for row in fetch(stats_sql.unserved())],
+        hung=dict(sorted(hung.items())),
+        gone=[holder for holder in lease_holders(transactions, timeout=timeout) if holder.is_gone],
+        faults=dict(faults),
+        unclaimed=_find_unclaimed(fetch, workers, [topic for topic in late_topics if topic not in holds]),
+        blocked_keys=list(_find_blocked_keys(fetch, workers, [each for each in late_topics if each not in held], late)),
+        paused=paused,
+        held=held,
+        late_ticks={} if workers else dict(fetch(schedules_sql.late(late, MAX_SCHEDULES))),
+        paused_schedules=[row.name for row in paused_schedules],
+        paused_schedule_count=paused_schedules[0].total if paused_schedules else 0,
+    )
+
+
+def _find_unclaimed(fetch: _Fetch, workers: list[LiveWorker], topics: list[str]) -> list[str]:
+    """Return those of the late *topics* that an idle worker should have claimed.
+
+    This finds what a worker does not report: its claims may skip locked or rejected rows, or it may be version 0.5.0.
+    """
+    free = [each for each in workers if each.busy < each.slots and each.as_of - each.started_at >= IDLE_PERIOD]
+    if not (topics and free):
+        return []
+    worked = defaultdict[str, float](float)
+    for name, _, seconds in fetch(stats_sql.recent_work(IDLE_PERIOD)):
+        worked[name] += seconds / IDLE_PERIOD.total_seconds()
+    idle = [worker for worker in free if worked[worker.name] < IDLE_SHARE * (worker.slots - worker.busy)]
+    moving = {row.topic for row in fetch(stats_sql.recent_work(LATE))}
+    running = {row.topic for row in fetch(stats_sql.in_flight(topics))}
+
+    def should_claim(worker: LiveWorker, topic: str) -> bool:
+        limits: Mapping[str, Any] = worker.limits.get(topic, {})
+        if limits.get("fifo") or limits.keys() & RATE_LIMITS:
+            return False
+        return worker.can_claim(topic) and not (limits and topic in running)
+
+    return [topic for topic in topics if topic not in moving and any(should_claim(worker, topic) for worker in idle)]
+
+
+def _find_blocked_keys(
+    fetch: _Fetch, workers: list[LiveWorker], topics: list[str], late: timedelta
+) -> Iterator[BlockedKey]:
+    """Yield a key of each FIFO topic whose first job is not ready. Behind a running job, a backlog is normal."""
+    fifo_topics = [topic for topic in topics if any(worker.limits.get(topic, {}).get("fifo") for worker in workers)]
+    for topic in fifo_topics[:MAX_FIFO_TOPICS]:
+        for key, seconds in fetch(stats_sql.late_keys(topic, late, MAX_FIFO_KEYS)):
+            if heads := fetch(stats_sql.delayed_job(fifo_head(topic, key))):
+                yield BlockedKey(topic, heads[0].id, min(seconds, MAX_AGE))
+                break
