@@ -79,10 +79,16 @@ class Backlog:
         stalled: The number of ready jobs in each topic whose jobs cannot start, or that is late and runs none.
         unestimated: The number of other ready jobs, which have no forecast, such as a backfill between two batches.
 
-    *unclaimed* are the topics whose workers are alive, but claim none of their jobs.
+    *unclaimed* are the topics whose jobs no worker claims, and *blocked* those in which a FIFO key has stopped.
     """
 
-    def __init__(self, traffic: Traffic, topics: Sequence[TopicOverview], unclaimed: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        traffic: Traffic,
+        topics: Sequence[TopicOverview],
+        unclaimed: Collection[str] = (),
+        blocked: Collection[str] = (),
+    ) -> None:
         self.minutes = traffic.throughput.bucket_starts
         self.enqueued = _add_up(traffic.enqueued, topics)
         self.finished = _add_up(traffic.finished, topics)
@@ -104,7 +110,9 @@ class Backlog:
             is_late = (topic.oldest_ready_seconds or 0) >= LATE_SECONDS
             if topic.topic in unclaimed or _is_stopped(traffic, topic):
                 self.stalled[topic.topic] = topic.ready
-            elif speed and not (topic.crashing_job_id or topic.hung or topic.are_all_slots_hung):
+            elif speed and not (
+                topic.crashing_job_id or topic.hung or topic.are_all_slots_hung or topic.topic in blocked
+            ):
                 self.moving += topic.ready
                 self.time_left = max(self.time_left, MINUTE * (topic.ready / speed))
                 self.has_held_keys |= bool(topic.held_keys)

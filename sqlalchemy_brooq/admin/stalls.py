@@ -86,7 +86,8 @@ def find_stalls(transactions: Transactions, late: timedelta = LATE, *, timeout: 
     workers = [worker for worker in present if not worker.is_stopping]
     ages = {topic: seconds for topic, seconds in fetch(stats_sql.ready_ages()) if seconds is not None}
     paused = {row.topic: row.as_of - row.paused_at for row in fetch(stats_sql.paused()) if row.topic in ages}
-    late_topics = sorted(topic for topic, age in ages.items() if age >= late.total_seconds() and topic not in paused)
+    oldest_first = sorted(ages, key=lambda topic: (-ages[topic], topic))
+    late_topics = [topic for topic in oldest_first if ages[topic] >= late.total_seconds() and topic not in paused]
     holds = {row.topic: row for row in fetch(holds_sql.active(late_topics))} if late_topics else {}
     held = [topic for topic in late_topics if topic in holds and holds[topic].topic_until]
     hung, faults = defaultdict[str, list[UUID]](list), defaultdict[str, list[LiveWorker]](list)

@@ -467,8 +467,10 @@ def _backlog_context(count_topics: Callable[[], list[stats.TopicOverview]]) -> d
 
     def forecast() -> backlog.Backlog:
         traffic, topics = backend.get_traffic(), count_topics()
-        unclaimed = {each.topic for each in topics if isinstance(stalls, Stalls) and stalls.is_unclaimed(each.topic)}
-        return backlog.Backlog(traffic, topics, unclaimed)
+        if not isinstance(stalls, Stalls):
+            return backlog.Backlog(traffic, topics)
+        unclaimed = {each.topic for each in topics if each.ready and stalls.is_unclaimed(each.topic)}
+        return backlog.Backlog(traffic, topics, unclaimed, {key.topic for key in stalls.blocked_keys})
 
     return {"stalls": stalls, "backlog": _catch_timeout(forecast), "max_age": backend.get_max_age()}
 

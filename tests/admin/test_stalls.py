@@ -81,10 +81,12 @@ def test_blocked_fifo_key_is_named_with_its_first_job(engine: Engine, head: str,
     (job_id,) = insert_jobs(engine, head, concurrency_key=key, available_at=LATER, created_at="now() - interval '2 h'")
     insert_jobs(engine, "pending", concurrency_key=key)
     insert_jobs(engine, "processing", concurrency_key="'busy'")
+    insert_jobs(engine, "done", count=5, updated_at="now()")
     insert_jobs(engine, "pending", concurrency_key="'busy'", count=5, available_at="now() - interval '1 h'")
 
     assert list(warnings := top_warnings(engine)) == ["fifo-1"]
     assert str(job_id)[-8:] in warnings["fifo-1"]
+    assert "will be done" not in ApiClient(engine).get_page("/")
     assert [each.level for each in findings_for(engine, "stalls", long_wait=timedelta(hours=1))] == [Level.NOTE]
     retry = single_problem(engine, "stalls").advice[1].partition("brooq-worker ")[2]
     assert invoke(*retry.split(), url=engine.url).code == 0
