@@ -386,6 +386,7 @@ class Steps(Protocol):
     async def afinish(self, error: BaseException | None) -> BaseException | None: ...  # noqa: D102
     def take_ending(self) -> BaseException | None: ...  # noqa: D102
     def is_due_to_failure(self, error: BaseException) -> bool: ...  # noqa: D102
+    def find_failed_attempt(self, error: BaseException) -> int | None: ...  # noqa: D102
     def require_outside_step(self, method: str) -> None: ...  # noqa: D102
     def parents(self) -> list[Parent]: ...  # noqa: D102
     async def aparents(self) -> list[Parent]: ...  # noqa: D102

@@ -23,7 +23,7 @@ MUTABLE_COLUMNS: Final[Mapping[Event, frozenset[str]]] = {
     Event.CLAIMED: frozenset({"attempts", "claimed_at", "locked_by", "locked_until", "receiving"}),
     Event.DONE: frozenset({"result", "payload", "meta", "progress"}),
     Event.FAILED: frozenset({"attempts", "available_at", "locked_by", "locked_until", "last_error", "errors"}),
-    Event.DEAD: frozenset({"last_error", "errors", "meta"}),
+    Event.DEAD: frozenset({"attempts", "last_error", "errors", "meta"}),
     Event.CANCELED: frozenset({"last_error"}),
     Event.REQUEUED: frozenset(
         {"attempts", "requeues", "available_at", "locked_by", "locked_until", "progress", "receiving"}
