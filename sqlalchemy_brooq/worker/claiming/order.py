@@ -15,7 +15,7 @@ from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.worker.claiming.prefetch import LocalJob, Prefetch
 from sqlalchemy_brooq.worker.store import START, Backlog, Branch, ClaimRequest, Cursor, TopicLimits, to_cursor
 
-SPARE_TOPICS: Final = 8
+FALLBACK_TOPICS: Final = 8
 """How many topics without a share a claim may scan. They fill the claim if other workers have emptied the rest."""
 
 _Account = tuple[int, str]
@@ -40,7 +40,7 @@ class Capacity(NamedTuple):
         return max(0, min(self.slots + prefetch - len(self.running) - len(self.waiting), self.quota))
 
 
-class Turn(NamedTuple):
+class NextClaim(NamedTuple):
     """The next claim, as `BacklogOrder.choose` has decided it."""
 
     want: int
@@ -57,7 +57,7 @@ class BacklogOrder:
     The free slots are given out one by one, each to the first backlog in this order:
 
     1. the highest priority;
-    2. the task that holds the fewest slots, including those that it has just been given;
+    2. the task that holds the fewest slots, counting those that it has just been given, but no prefetched job;
     3. the task that has used the least slot time (see `SlotTime`);
     4. the backlog that was served longest ago, or else has the oldest job.
 
@@ -67,14 +67,17 @@ class BacklogOrder:
     A topic with limits needs a claim of its own. If it gets a slot, it is claimed first, for just its slots. Two rules
     keep such claims from leaving slots empty, since they are slow and often start only one job:
 
-    - The slots that a claim fails to fill are offered to the other backlogs, before the same backlog is asked again.
+    - The slots that a claim fails to fill are offered to the other backlogs, even those of a lower priority, before the
+      same backlog is asked again.
     - If slots are still free after a limited topic's claim, a claim that prefetches goes next.
+
+    Any other claim divides its jobs, including those to prefetch, among the backlogs ahead of the first limited one.
 
     Args:
         topics: Topics to treat as having a backlog at every priority, until a claim shows otherwise.
         limited: The topics that have limits.
         prefetch: Decides how many jobs may wait for a slot. By default, none may.
-        tasks: The name of the `Limit` of each topic that has one. Its members count as one task.
+        limit_of: The name of the `Limit` of each topic that has one. Its members count as one task.
     """
 
     def __init__(
@@ -82,11 +85,11 @@ class BacklogOrder:
         topics: Collection[str] = (),
         limited: Container[str] = (),
         prefetch: Prefetch | None = None,
-        tasks: Mapping[str, str] | None = None,
+        limit_of: Mapping[str, str] | None = None,
     ) -> None:
         self._limited = limited
         self._prefetch = prefetch or Prefetch()
-        self._tasks = tasks or {}
+        self._limit_of = limit_of or {}
         self._cursors: dict[Backlog, Cursor] = {}  # least recently served first
         self._slot_time = SlotTime()
         self._free_slots = 0  # when the latest claim began
@@ -135,29 +138,28 @@ class BacklogOrder:
         """Start counting anew. During an outage, the time that passes is not used by any task."""
         self._slot_time = SlotTime()
 
-    def choose(self, ready: Sequence[Backlog], capacity: Capacity, now: float) -> Turn:
+    def choose(self, ready: Sequence[Backlog], capacity: Capacity, now: float) -> NextClaim:
         """Return the next claim, given at least one of the `backlogs` whose jobs are *ready* to start."""
         held, used = self._count_held(capacity.running), self._slot_time.used
         line = sorted(ready, key=lambda each: (-each.priority, held[self._task(each)], used(self._account(each))))
-        if self.is_refill(line):
-            top_priority = line[0].priority
-            line = [backlog for backlog in line if backlog in self._next_in_line]
+        if refill := self._find_refill(line):
+            top_priority, line = line[0].priority, refill
             if line[0].priority < top_priority:
                 capacity = capacity._replace(quota=min(capacity.quota, self._unfilled_slots))
 
         ordinary = list(takewhile(lambda backlog: backlog.topic not in self._limited, line))
         if len(ordinary) < len(line):
             peers = [backlog for backlog in line if backlog.priority == line[0].priority]
-            if turn := self._choose_limited(peers, held, capacity, now):
-                return Turn(*turn, line)
+            if choice := self._choose_limited(peers, held, capacity, now):
+                return NextClaim(*choice, line)
         if not ordinary:  # prefetch nothing, or the limited topic might never get a slot
-            return Turn(0, line[:1], line)
+            return NextClaim(0, line[:1], line)
         served, prefetch = self._prefetch.plan(ordinary, capacity.running, now)
-        return Turn(capacity.room(prefetch), served, line)
+        return NextClaim(capacity.room(prefetch), served, line)
 
-    def is_refill(self, ready: Collection[Backlog]) -> bool:
-        """Return whether the latest claim has left slots empty, and one of *ready* has yet to be offered them."""
-        return self._unfilled_slots > 0 and not self._next_in_line.isdisjoint(ready)
+    def is_refill(self, choice: NextClaim) -> bool:
+        """Return whether *choice* offers the slots that the latest claim has left empty to another backlog."""
+        return bool(self._find_refill(choice.line))
 
     def request(
         self, want: int, backlogs: Sequence[Backlog] | None = None, running: Iterable[LocalJob] = ()
@@ -180,16 +182,11 @@ class BacklogOrder:
             break
         return ClaimRequest(want, branches)
 
-    def begin(self, turn: Turn, request: ClaimRequest, capacity: Capacity) -> None:
-        """Note that the *request* for *turn* is about to be sent."""
-        self._next_in_line = set(turn.line)
+    def begin(self, choice: NextClaim, request: ClaimRequest, capacity: Capacity) -> None:
+        """Note that the *request* for *choice* is about to be sent."""
+        self._next_in_line = set(choice.line)
         if request.limited is not None:
-            first = turn.backlogs[0]
-            # Its siblings wait for the same Limit, and must not get the next token or place out of turn.
-            siblings = (
-                each for each in turn.line if each.topic != first.topic and self._task(each) == self._task(first)
-            )
-            self._next_in_line.difference_update(siblings, (branch.backlog for branch in request.branches))
+            self._next_in_line.difference_update(branch.backlog for branch in request.branches)
         self._free_slots = capacity.room()
 
     def record(self, request: ClaimRequest, claims: Sequence[Claim]) -> None:
@@ -211,6 +208,21 @@ class BacklogOrder:
         has_passed_others = request.limited is not None and not keeps_turn and bool(self._next_in_line)
         self._follows_limited = has_passed_others and len(claims) < self._free_slots
 
+    def _find_refill(self, line: Sequence[Backlog]) -> list[Backlog]:
+        """Return the backlogs in *line* that have yet to be offered the slots that the latest claim has left empty.
+
+        A member of a `Limit` is left out while a sibling is more urgent, or it would get the next token out of turn.
+        """
+        if not self._unfilled_slots:
+            return []
+        most_urgent = {self._task(backlog): backlog for backlog in reversed(line)}
+        refill = []
+        for backlog in line:
+            first = most_urgent[self._task(backlog)]
+            if backlog in self._next_in_line and (backlog.topic == first.topic or backlog.priority == first.priority):
+                refill.append(backlog)
+        return refill
+
     def _choose_limited(
         self, peers: Sequence[Backlog], held: Counter[str], capacity: Capacity, now: float
     ) -> tuple[int, Sequence[Backlog]] | None:
@@ -226,10 +238,10 @@ class BacklogOrder:
         return shares[limited], [limited]
 
     def _divide(self, want: int, peers: Sequence[Backlog], held: Counter[str]) -> Counter[Backlog]:
-        """Return each backlog's share of *want* jobs, and then one job each for up to `SPARE_TOPICS` that are next."""
+        """Return each backlog's share of *want* jobs, and then one job each for the next `FALLBACK_TOPICS`."""
         slots = self._give_slots(peers, held)
         shares = Counter(islice(slots, want))
-        for backlog in islice(slots, SPARE_TOPICS):
+        for backlog in islice(slots, FALLBACK_TOPICS):
             if backlog in shares:
                 break
             shares[backlog] = 1
@@ -248,7 +260,7 @@ class BacklogOrder:
             heapq.heapreplace(heap, (slots + 1, position, backlogs))
 
     def _task(self, item: Backlog | Claim) -> str:
-        return self._tasks.get(item.topic, item.topic)
+        return self._limit_of.get(item.topic, item.topic)
 
     def _account(self, item: Backlog | Claim) -> _Account:
         return item.priority, self._task(item)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
@@ -199,7 +199,7 @@ class Dispatcher(Service):
                 if attempt.claim in errors and attempt.begin_settling():
                     self._tracker.fail(attempt, errors[attempt.claim])
             attempts = [attempt for attempt in attempts if attempt.claim not in errors]
-        self._executor.submit(attempts)
+        self._executor.submit(_interleave(attempts))
 
     def _resolve_unwritten(self, attempts: list[Attempt]) -> None:
         """Handle skipped outcomes: the row is locked, an earlier write succeeded, or the lease is lost."""
@@ -290,6 +290,21 @@ class OrphanRecovery:
     def search_now(self) -> None:
         """Bring the next search forward, if one is scheduled."""
         self._next_search = 0.0
+
+
+def _interleave(attempts: list[Attempt]) -> list[Attempt]:
+    """Return the *attempts* of a claim with their topics taking turns within each priority.
+
+    If the claim has prefetched jobs, the topic with the oldest ones would otherwise get all the free slots.
+    """
+    seen: Counter[tuple[int, str]] = Counter()
+
+    def position(attempt: Attempt) -> tuple[int, int]:
+        backlog = attempt.claim.priority, attempt.claim.topic
+        seen[backlog] += 1
+        return -attempt.claim.priority, seen[backlog]
+
+    return sorted(attempts, key=position) if len({attempt.claim.topic for attempt in attempts}) > 1 else attempts
 
 
 def _must_settle_first(chunk: list[Attempt], request: ClaimRequest) -> bool:

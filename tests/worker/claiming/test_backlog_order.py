@@ -44,7 +44,7 @@ class Worker:
         limited: The topics that are claimed on their own.
         per_claim: The most jobs that a claim for one of these starts.
         prefetch: How many jobs may wait for a slot.
-        tasks: As for `BacklogOrder`.
+        limit_of: As for `BacklogOrder`.
     """
 
     def __init__(
@@ -53,9 +53,9 @@ class Worker:
         limited: Collection[str] = (),
         per_claim: int = MANY,
         prefetch: int = 0,
-        tasks: Mapping[str, str] | None = None,
+        limit_of: Mapping[str, str] | None = None,
     ) -> None:
-        self.order = BacklogOrder((), limited, Prefetch(prefetch), tasks)
+        self.order = BacklogOrder((), limited, Prefetch(prefetch), limit_of)
         self.now = 0.0
         self.ready: Counter[Backlog] = Counter()
         self.running: list[Job] = []
@@ -221,7 +221,7 @@ def test_outage_is_not_charged() -> None:
 def test_topics_that_count_as_one_task_take_turns_by_job() -> None:
     members = {"slow": "crm", "quick": "crm"}
 
-    started = Worker(2, members, tasks=members).add("slow", "quick", "a").run(40)
+    started = Worker(2, members, limit_of=members).add("slow", "quick", "a").run(40)
 
     assert started["a"] == pytest.approx(40, abs=2)
     assert started["slow"] == pytest.approx(started["quick"], abs=1)

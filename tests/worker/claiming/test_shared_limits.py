@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any, Final
 
 import pytest
@@ -168,6 +169,37 @@ def test_busy_member_gives_way_to_another_pool(
     add(engine, "b", 3, concurrency_key="k")
 
     eventually(lambda: claimed(engine).count("b") == 3)
+
+
+@extended
+def test_worker_that_polls_gives_way_until_the_other_has_checked(
+    engine: Engine, start_pool: StartPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "TURN_TIME", 0.2)
+    monkeypatch.setattr(limits, "HANDOVER_TIME", 0.0)
+    monkeypatch.setattr(limits, "CHECK_INTERVAL", 1.0)
+    add(engine, "a", 500)
+    add(engine, "b")
+
+    start_pool(ONE_AT_A_TIME, "a", lambda _: time.sleep(0.01), wakeup="poll")
+
+    def longest_pause() -> float:
+        return max((b.at - a.at for a, b in pairwise(LeaseLog(engine, "a").claims)), default=0.0)
+
+    eventually(lambda: longest_pause() >= 1.0)
+
+
+def test_blocked_member_leaves_its_slot_to_a_sibling_first(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, workers=1)
+    for topic in "abc":
+        queue.register(topic, do_nothing, limit=None if topic == "c" else FIFO)
+    add_jobs(engine, *(brooq.Job(topic, concurrency_key="k", priority=1) for topic in "bbba"))
+    add(engine, "c", 2)
+
+    queue.start()
+
+    wait_for_states(engine, done=6)
+    assert claimed(engine) == "bbbacc"
 
 
 def await_idle(engine: Engine) -> bool:

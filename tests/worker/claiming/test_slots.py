@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from contextlib import ExitStack
 from typing import Any, Final
@@ -11,6 +12,7 @@ from sqlalchemy import Engine, create_engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopic
+from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.limited_topics import SEARCH, execute
 from tests.support.queues import MakeQueue
 from tests.support.recording import await_statements
@@ -79,6 +81,51 @@ def test_other_tasks_get_one_spare_slot_beside_an_overdue_handler(
     handlers.finish("email")
     eventually(lambda: count_jobs(engine, "done") == {"email": 1})
     handlers.wait_for(hang=2, email=1)
+
+
+def test_overdue_task_still_gets_the_ordinary_slots(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
+    add(engine, "hang")
+    add(engine, "email", 9)
+    handlers.start(make_queue(engine, workers=2), hang=OVERDUE, email={})
+    handlers.wait_for(hang=1, email=2)
+    add(engine, "hang", priority=1)
+    await_statements(engine, SEARCH)
+
+    handlers.finish("email")
+
+    handlers.wait_for(hang=2, email=1)
+
+
+@extended
+def test_claim_that_prefetches_starts_a_job_of_each_task(
+    engine: Engine, make_queue: MakeQueue, handlers: Handlers
+) -> None:
+    add(engine, "report", 9)
+    add(engine, "email", 9)
+
+    handlers.start(make_queue(engine, workers=2, prefetch=4), report={}, email={})
+
+    handlers.assert_stay_at(engine, report=1, email=1)
+
+
+@extended
+@pytest.mark.usefixtures("always_quick")
+def test_overdue_task_is_not_prefetched_again_and_again(
+    engine: Engine, make_queue: MakeQueue, handlers: Handlers
+) -> None:
+    queue = make_queue(engine, workers=2, prefetch="auto")
+    queue.register("t", lambda claim: handlers.block(claim) if claim.payload else time.sleep(0.003))
+    (canceled,) = add(engine, "t", payload="block")
+    queue.start()
+    handlers.wait_for(t=1)
+    queue.cancel(canceled)
+    handlers.wait_until_interrupted()
+    execute(engine, LEASE_LOG_DDL)
+
+    add(engine, "t", 100)
+
+    eventually(lambda: count_jobs(engine, "done") == {"t": 100})
+    assert len(LeaseLog(engine).claims) < 110
 
 
 def test_canceled_handler_is_overdue(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
