@@ -49,17 +49,26 @@ def is_generator(function: Callable[..., Any]) -> bool:
 
 
 def unbound_parameter(function: Callable[..., Any], signature: inspect.Signature) -> str | None:
-    """Return ``self`` or ``cls`` if *function* is a method, and that parameter is still the first in *signature*.
-
-    A decorator cannot see a ``@staticmethod`` above it. So a ``cls`` with an annotation counts as an ordinary argument.
-    """
+    """Return ``self`` or ``cls`` if *function* is a method, and that parameter is still the first in *signature*."""
     first, defined = next(iter(signature.parameters.values()), None), _unwrap(function)
     if first is None or isinstance(function, staticmethod) or not inspect.isfunction(defined):
         return None
     scope = defined.__qualname__.rpartition(".")[0]
     is_in_class = bool(scope) and not scope.endswith(">")  # as in "create_app.<locals>"
-    is_receiver = first.name == "self" or (first.name == "cls" and first.annotation is first.empty)
-    return first.name if is_in_class and is_receiver and defined.__code__.co_varnames[:1] == (first.name,) else None
+    if not is_in_class or defined.__code__.co_varnames[:1] != (first.name,):
+        return None
+    if first.name == "self":
+        return None if _has_decorator(defined, "staticmethod") else "self"
+    return "cls" if first.name == "cls" and _has_decorator(defined, "classmethod") else None
+
+
+def _has_decorator(function: Callable[..., Any], name: str) -> bool:
+    """Look for the decorator in the source, if there is any. At run time, a decorator cannot see those above it."""
+    try:
+        decorators = inspect.getsource(function).partition("def ")[0]
+    except OSError:
+        return False
+    return f"@{name}" in decorators
 
 
 def explain_sync_decorator(function: Callable[..., Any]) -> str | None:

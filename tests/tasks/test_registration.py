@@ -228,10 +228,10 @@ class Mailer:
     def handle(self, claim: Any) -> None: ...
 
     @classmethod
-    def create(cls, to: str) -> None: ...
+    def create(cls: type[Mailer], to: str) -> None: ...
 
     @staticmethod
-    def grade(cls: str) -> None: ...  # noqa: PLW0211
+    def grade(cls) -> None: ...  # type: ignore[no-untyped-def]  # noqa: PLW0211
 
 
 def test_method_is_refused_unless_it_is_bound() -> None:
