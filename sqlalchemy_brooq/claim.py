@@ -448,6 +448,8 @@ class ClaimState:
     """The first exception that `Claim.next_batch` has raised. It fails the attempt even if the handler catches it."""
     chained: tuple[Job, ...] = ()
     callbacks: tuple[Callable[[Any], Any], ...] = ()
+    has_returned: bool = False
+    """Whether the handler and its middleware have returned or raised, so that they no longer use any session."""
     closed: bool = False
     """Whether `Claim.chain` and `Claim.on_success` raise, because the worker would no longer see what they add."""
 

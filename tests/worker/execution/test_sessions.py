@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
@@ -321,6 +322,36 @@ def test_last_user_of_a_transaction_rolls_it_back(engine: Engine, start_job: Cal
 
 
 @pytest.mark.extended
+def test_statement_in_the_open_transaction_of_the_owner_is_kept(engine: Engine, start_job: Callable[[], Slot]) -> None:
+    with Session(engine) as session:
+        first, second = start_job(), start_job()
+        first.call(session.commit)
+        entry = second.call(lambda: write(session, "first"))
+        second.call(session.commit)
+        first.call(lambda: entry.label)
+        second.call(lambda: WRITES["execute"](session))
+        first.end()
+        second.call(session.commit)
+
+    assert labels(engine) == ["debit", "first"]
+
+
+@pytest.mark.extended
+def test_async_job_that_has_ended_does_not_prevent_a_rollback(engine: Engine, queue: brooq.Queue, run: Run) -> None:
+    async def read(claim: brooq.Claim) -> None:
+        session.execute(text("SELECT 1"))
+
+    queue.register("read", read)
+    queue.register("commit", lambda _: session.commit())
+    queue.register("fail", lambda _: (write(session, "dead"), 1 / 0), max_attempts=1)
+
+    with Session(engine) as session:
+        run(queue, *map(brooq.Job, ["commit", "read", "fail", "commit"]))
+
+    assert labels(engine) == []
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("how", WRITES)
 @pytest.mark.parametrize("first_to_end", ["reader", "owner"])
 def test_reader_of_a_cached_object_leaves_the_transaction_to_its_owner(
@@ -556,6 +587,47 @@ def test_ordinary_task_gets_no_values_of_an_earlier_job(
     run(queue, task.job(), task.job())
 
     assert labels(engine) == ["abab"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("calls_task", [True, False])
+def test_task_gets_no_values_of_the_middleware_of_an_earlier_job(
+    engine: Engine, make_queue: MakeQueue, run: Run, calls_task: bool
+) -> None:
+    db = scoped_session(sessionmaker(engine, expire_on_commit=False))
+    queue, cache = make_queue(engine, workers=1, options={"session_factory": db}), list[object]()
+
+    @queue.middleware
+    def audit(claim: brooq.Claim) -> Iterator[None]:
+        if calls_task or claim.topic == "second":
+            yield
+        if claim.topic == "first":
+            cache.append(write(db, "old"))
+            db.execute(text("UPDATE entry SET label = 'new'"))
+            db.commit()
+            raise brooq.CancelJob("audited")
+
+    queue.register("first", lambda _: None)
+    queue.register("second", lambda _: cache.append(db.get_one(Entry, 1).label))
+
+    run(queue, brooq.Job("first"), brooq.Job("second"))
+
+    assert cache[1:] == ["new"]
+
+
+@pytest.mark.extended
+def test_scoped_factory_keeps_a_frozen_exception(engine: Engine, scoped_queue: brooq.Queue, run: Run) -> None:
+    @dataclass(frozen=True)
+    class Declined(Exception):
+        code: int
+
+    @scoped_queue.task(max_attempts=1)
+    def charge() -> None:
+        raise Declined(402)
+
+    run(scoped_queue, job := charge.job())
+
+    assert "Declined" in job_row(engine, job.id)["last_error"]
 
 
 def test_rollback_is_retried_but_commit_is_not(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
