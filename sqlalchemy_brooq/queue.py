@@ -225,7 +225,7 @@ class Queue:
                 a parameter whose type cannot be loaded from JSON. A periodic task has required arguments, or a key
                 that merges duplicates, such as ``idempotency_key``. ``injected`` names an unknown parameter.
         """
-        if callable(topic):
+        if callable(topic) or isinstance(topic, classmethod):  # which is not callable, and is refused below
             return self.task(**options)(topic)
 
         def register(function: Callable[P, R]) -> Task[P, R]:

@@ -237,7 +237,8 @@ class Mailer:
 def test_method_is_refused_unless_it_is_bound() -> None:
     def enroll(cls) -> None: ...  # type: ignore[no-untyped-def]
 
-    for method in (Mailer.send, functools.cache(Mailer.send), vars(Mailer)["create"].__func__):
+    class_method = vars(Mailer)["create"]
+    for method in (Mailer.send, functools.cache(Mailer.send), class_method, class_method.__func__):
         with pytest.raises(brooq.RegistrationError, match=r"is a method.*bound method"):
             brooq.Queue().task(method)
     with pytest.raises(brooq.RegistrationError, match="is a method"):

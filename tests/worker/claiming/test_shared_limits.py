@@ -322,24 +322,23 @@ def test_every_kind_of_member_keeps_the_order(engine: Engine, make_queue: MakeQu
     """A sleeping workflow and a backfill keep their key, and the job of a failure hook has none."""
     queue = make_queue(engine)
     events: list[str] = []
-    member: dict[str, Any] = {"limit": FIFO, "concurrency_key": "k"}
 
     @queue.task(limit=FIFO)
     def hook() -> None:
         events.append("hook")
 
-    @queue.task(**member)
+    @queue.task(limit=FIFO, concurrency_key="k")
     def workflow() -> None:
         claim = brooq.current_claim()
         claim.step("first", events.append, "first step")
         claim.sleep("nap", "200ms")
         claim.step("second", events.append, "second step")
 
-    @queue.task(transactional=True, **member)
+    @queue.task(transactional=True, limit=FIFO, concurrency_key="k")
     def backfill(session: Session) -> None:
         events.extend(f"row {row.n}" for row in brooq.current_claim().next_batch(session, NUMBERS, size=2))
 
-    @queue.task(on_failure=hook, **member)
+    @queue.task(on_failure=hook, limit=FIFO, concurrency_key="k")
     async def failing() -> None:
         events.append("async")
         raise brooq.FailJob("no")

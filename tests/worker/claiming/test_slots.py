@@ -77,7 +77,9 @@ def test_other_tasks_get_one_spare_slot_beside_an_overdue_handler(
 
     handlers.assert_stay_at(engine, hang=2, email=1)
     eventually(lambda: count_jobs(engine, "pending")["hang"] == 8)
-    assert (queue.health().slots, queue.health().busy) == (2, 3)
+    health = queue.health()
+    assert health is not None
+    assert (health.slots, health.busy) == (2, 3)
     handlers.finish("email")
     eventually(lambda: count_jobs(engine, "done") == {"email": 1})
     handlers.wait_for(hang=2, email=1)
