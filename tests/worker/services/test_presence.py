@@ -13,6 +13,7 @@ import pytest
 from sqlalchemy import Engine, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.db.engines import Database
 from sqlalchemy_brooq.worker.services import loopmonitor, presence
 from tests.support.catalogs import run_sql
 from tests.support.checks import findings_for, single_problem
@@ -103,6 +104,35 @@ def test_hung_slots_are_busy_with_and_without_a_lease(
         assert "2 of 2 2 hung slow" in plain_text(api.get_page("/workers"))
         assert "2 hung slots of slow" in invoke("workers", url=engine.url).out
         assert "hung" in invoke("stats", url=engine.url).out
+    finally:
+        release.set()
+    eventually(lambda: slots() == [(0, 0)])
+
+
+def test_job_in_the_spare_slot_is_shown(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(presence, "CHECK_INTERVAL", 0.05)
+    release, api = threading.Event(), ApiClient(engine)
+    queue = make_queue(engine, workers=2, watchdog_grace="1h", max_execution_timeout="2h")
+    queue.register("slow", lambda _claim: release.wait(), attempt_timeout="50ms")
+    queue.register("t", lambda _claim: release.wait())
+    insert_jobs(engine, "pending", topic="slow", count=2)
+
+    def slots() -> list[tuple[int, int]]:
+        return [(worker["busy"], len(worker["hung"].get("slow", ()))) for worker in api.get("workers")["workers"]]
+
+    queue.start()
+    try:
+        eventually(lambda: slots() == [(2, 2)])
+        insert_jobs(engine, "pending")
+        eventually(lambda: slots() == [(3, 2)])
+        insert_jobs(engine, "done", count=30, updated_at="now() - interval '30 s'")  # enough for a forecast
+        (waiting,) = insert_jobs(engine, "pending")
+
+        busy = "all slots are busy on the 1 worker for its topic; hung handlers of slow occupy 2 slots"
+        assert job_reason(api, waiting)["text"] == busy
+        assert "2 of 2 slots busy, plus 1 spare slot" in plain_text(api.get_page("/workers"))
+        assert "runs a job in its spare slot" in invoke("workers", url=engine.url).out
+        assert "No estimate yet for 1 ready job" in plain_text(api.get_page("/"))
     finally:
         release.set()
     eventually(lambda: slots() == [(0, 0)])
