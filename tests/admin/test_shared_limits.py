@@ -13,7 +13,7 @@ from sqlalchemy import Engine, func, text
 import sqlalchemy_brooq as brooq
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, invoke_json
-from tests.support.dashboard import job_reason, plain_text, topic_headings, topic_reasons
+from tests.support.dashboard import job_reason, plain_text, top_warnings, topic_headings, topic_reasons
 from tests.support.incident import insert_child, insert_worker
 from tests.support.operations import set_limits
 from tests.support.queues import MakeQueue, add_jobs
@@ -309,3 +309,75 @@ def test_advice_for_a_late_member(engine: Engine) -> None:
     assert "0 processing, the Limit crm has fifo=True, global_concurrency=1 and 1 processing" in late["text"]
     assert late["advice"][0].endswith("brooq-worker limit crm")
     assert "without limits" not in str(late["advice"])
+
+
+@pytest.mark.parametrize(
+    ("crm", "override", "sibling"),
+    [
+        ({"rate_limit": "1/h"}, {}, None),
+        ({"global_concurrency": 1}, {}, "processing"),
+        pytest.param({"global_concurrency": 1}, {}, "done", marks=pytest.mark.extended),
+        pytest.param({"key_concurrency": 1}, {}, "processing", marks=pytest.mark.extended),
+        pytest.param({"global_concurrency": 9}, {"crm": "1/h"}, None, marks=pytest.mark.extended),
+        pytest.param({"global_concurrency": 9}, {"t": "1/h"}, None, marks=pytest.mark.extended),
+    ],
+    ids=["rate", "concurrency", "short jobs", "key", "override of the Limit", "override of the member"],
+)
+def test_member_that_waits_for_its_limit_is_no_stall(engine: Engine, crm: Any, override: Any, sibling: Any) -> None:
+    insert_member_worker(engine, **crm)
+    insert_jobs(engine, "pending")
+    for name, rate in override.items():
+        set_limits(engine, name, rate_limit=rate)
+    if sibling:
+        insert_jobs(engine, sibling, topic="u")
+        run_sql(engine, "UPDATE job SET claimed_at = now(), updated_at = now() WHERE topic = 'u'")
+
+    assert top_warnings(engine) == {}
+
+
+@pytest.mark.extended
+def test_unused_limit_does_not_explain_a_late_member(engine: Engine) -> None:
+    insert_member_worker(engine, global_concurrency=1)
+    insert_jobs(engine, "pending")
+
+    assert list(top_warnings(engine)) == list(top_warnings(engine, "/topic?name=crm")) == ["unclaimed"]
+
+
+def test_key_that_a_sibling_blocks_is_named(engine: Engine) -> None:
+    insert_member_worker(engine, fifo=True)
+    (head,) = insert_jobs(engine, "failed", topic="u", concurrency_key="'a'", available_at=LATER, created_at=EARLIER)
+    insert_jobs(engine, "pending", concurrency_key="'a'")
+
+    (warning,) = top_warnings(engine).values()
+
+    assert warning.startswith("A FIFO key is blocked in t: its ready jobs have waited for 15m")
+    assert f"{str(head)[-8:]}, which is not ready" in warning
+    assert list(top_warnings(engine, "/topic?name=crm")) == ["fifo-1"]
+    (finding,) = findings(engine, "stalls")
+    assert (finding["level"], finding["text"].rpartition(" ")[2]) == ("problem", str(head))
+
+
+def test_page_of_a_limit_names_the_fault_that_stops_its_members(engine: Engine, api: ApiClient) -> None:
+    limits = {"crm": {"topics": ["t", "u"], "global_concurrency": 1}, "(faults)": {"dispatcher": ["t", "u"]}}
+    insert_worker(engine, topics=["t", "u"], limits=limits)
+    insert_jobs(engine, "pending")
+
+    assert "A worker cannot claim jobs" in top_warnings(engine, "/topic?name=crm")["fault-1"]
+    assert [reason["text"] for reason in api.get("topic?name=crm")["reasons"]] == ["the worker w1 cannot claim jobs"]
+
+
+@pytest.mark.extended
+def test_page_of_a_limit_has_only_the_stalls_of_its_members(engine: Engine, api: ApiClient) -> None:
+    (hung,), (other,) = (insert_jobs(engine, "canceled", topic=topic) for topic in ("t", "other"))
+    attempts = {topic: [{"job_id": str(job_id), "claimed_at": 1}] for topic, job_id in (("t", hung), ("other", other))}
+    limits = {"crm": {"topics": ["t", "u", "v"], "rate_limit": "1/s"}, "(faults)": {"eventloop": ["t"]}}
+    insert_worker(engine, topics=["t", "v", "other"], limits=limits, hung=attempts)
+    for topic in ("u", "v", "unrelated"):
+        insert_jobs(engine, "pending", topic=topic)
+
+    warnings = top_warnings(engine, "/topic?name=crm")
+
+    assert list(warnings) == ["unserved", "fault-1", "hung"]
+    assert warnings["unserved"].startswith("No worker serves the ready jobs of u.")
+    assert warnings["hung"].startswith("Hung handlers of t occupy 1 slot.")
+    assert [reason["code"] for reason in api.get("topic?name=crm")["reasons"]] == ["rate_limit", "hung"]
