@@ -126,10 +126,13 @@ def _find_unclaimed(fetch: _Fetch, workers: list[LiveWorker], topics: list[str])
     for name, _, seconds in fetch(stats_sql.recent_work(IDLE_PERIOD)):
         worked[name] += seconds / IDLE_PERIOD.total_seconds()
     idle = [worker for worker in free if worked[worker.name] < IDLE_SHARE * (worker.slots - worker.busy)]
-    moving = {row.topic for row in fetch(stats_sql.recent_work(LATE))}
-    running = {row.topic for row in fetch(stats_sql.in_flight(()))}
-
+    if not idle:
+        return []
     limits = {worker.name: WorkerLimits(worker) for worker in idle}
+    members = {member for each in limits.values() for member in each.limit_of}
+    attempted = stats_sql.recent_work(LATE), stats_sql.recently_postponed(members.union(topics), LATE)
+    moving = {row.topic for statement in attempted for row in fetch(statement)}
+    running = {row.topic for row in fetch(stats_sql.in_flight())}
 
     def should_claim(worker: LiveWorker, topic: str) -> bool:
         for layer in limits[worker.name].layers(topic):

@@ -15,7 +15,7 @@ from tests.support.catalogs import run_sql
 from tests.support.checks import findings_for, single_problem
 from tests.support.commands import invoke
 from tests.support.dashboard import job_reason, plain_text, top_warnings, topic_reasons
-from tests.support.incident import insert_worker
+from tests.support.incident import insert_worker, update_job
 from tests.support.rows import hold_keys, insert_jobs
 from tests.support.web import ApiClient
 
@@ -159,6 +159,18 @@ def test_late_jobs_with_an_ordinary_cause_are_no_stall(engine: Engine, worker: A
     insert_jobs(engine, "pending")
     if other_job:
         insert_jobs(engine, **other_job)
+
+    assert (top_warnings(engine), findings_for(engine, "stalls")) == ({}, [])
+
+
+@pytest.mark.parametrize(("state", "topic"), [("pending", "t"), pytest.param("failed", "sibling", marks=EXTENDED)])
+def test_backlog_of_jobs_that_run_and_wait_again_is_no_stall(engine: Engine, state: str, topic: str) -> None:
+    insert_worker(engine, limits={"crm": {"global_concurrency": 1, "topics": ["t", "sibling"]}})
+    insert_jobs(engine, "pending", count=200)
+    (job_id,) = insert_jobs(engine, state, topic=topic, available_at=LATER)
+    assert list(top_warnings(engine)) == ["unclaimed"]
+
+    update_job(engine, job_id, claimed_at=func.now())
 
     assert (top_warnings(engine), findings_for(engine, "stalls")) == ({}, [])
 

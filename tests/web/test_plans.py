@@ -150,6 +150,17 @@ def test_members_of_a_limit_do_not_scan_the_backlog(engine: Engine) -> None:
         checker.check(partial(checker.backend.get_topic_status, name), max_pages=100)
 
 
+@pytest.mark.extended
+def test_stalls_do_not_scan_the_backlog(engine: Engine) -> None:
+    insert_jobs(engine, "pending", count=20_000)
+    insert_worker(engine)
+    run_sql(engine, "ANALYZE job")
+    checker = PlanChecker(engine)
+
+    checker.check(checker.backend.find_stalls, max_pages=200)
+    assert checker.backend.find_stalls().unclaimed == ["t"]
+
+
 def test_job_details_do_not_scan_the_backlog(engine: Engine) -> None:
     ids = insert_jobs(engine, "pending", count=20_000, concurrency_key="'hot'")
     child = insert_child(engine, ids[0], ids[1:10])
