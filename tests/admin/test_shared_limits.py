@@ -124,7 +124,7 @@ def test_fifo_names_the_job_of_a_sibling(engine: Engine, api: ApiClient, ahead: 
     assert job_reason(api, job_id)["code"] == "ready"
 
     if ahead == "blocked":
-        head = insert_child(engine, *insert_jobs(engine, "pending", topic="other"))
+        head = insert_child(engine, insert_jobs(engine, "pending", topic="other")[0])
         run_sql(
             engine, f"UPDATE job SET topic = 'u', concurrency_key = {key}, created_at = {EARLIER} WHERE id = '{head}'"
         )
@@ -142,7 +142,7 @@ def test_fifo_names_the_job_of_a_sibling(engine: Engine, api: ApiClient, ahead: 
 @pytest.mark.extended
 @pytest.mark.parametrize("option", ["global_concurrency", "local_concurrency", "key_concurrency"])
 def test_only_the_limit_counts_the_jobs_of_siblings(engine: Engine, api: ApiClient, option: str) -> None:
-    insert_member_worker(engine, own={"global_concurrency": 1}, **{option: 2})
+    insert_member_worker(engine, "w1", own={"global_concurrency": 1}, serves="tu", **{option: 2})
     (job_id,) = insert_jobs(engine, "pending")
     insert_jobs(engine, "processing", topic="u")
     insert_jobs(engine, "processing", topic="other")
