@@ -37,4 +37,7 @@ def advise_on_fault(fault: str) -> str:
             "find the blocking call in the worker's log, move it to asyncio.to_thread() or to a sync task,"
             " and restart the worker"
         )
-    return "find the error in the worker's log, and remove its cause; if that does not help, restart the worker"
+    return (
+        "find the error in the worker's log or with brooq-worker check, and remove its cause;"
+        " if that does not help, restart the worker"
+    )

@@ -5,20 +5,20 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterable, Sequence
 from datetime import timedelta
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple
 
 from hypothesis import strategies as st
 from hypothesis.stateful import rule
 
 from sqlalchemy_brooq.claim import Claim
 from sqlalchemy_brooq.models.outcomes import Outcome
-from sqlalchemy_brooq.states import TERMINAL, Event, JobState
+from sqlalchemy_brooq.states import PRIORITIES, TERMINAL, Event, JobState
 from sqlalchemy_brooq.worker.execution.attempt import Attempt
 from tests.protocol.changes import Change, ChangeKind, Key, Row, Snapshot, key_of
 from tests.protocol.clients import EntryPoint, obstructed
 from tests.protocol.faults import Fault
 from tests.protocol.harness import Harness, OpenTransaction
-from tests.protocol.invariants import check_claim_order, check_returned_claims
+from tests.protocol.invariants import check_claim_order, check_returned_claims, running_order
 from tests.protocol.store_rules import StoreRules
 from tests.protocol.strategies import (
     ALL,
@@ -63,6 +63,13 @@ def expected_outcome(action: Action, claim: Claim) -> tuple[Event, bool]:
     return Event.DEAD if last else Event.FAILED, False
 
 
+class Unclaimed(NamedTuple):
+    """The ready *jobs* that a claim has not taken, and the *slots* that it has left free."""
+
+    jobs: Collection[Row]
+    slots: int
+
+
 class QueueModel(StoreRules):
     """The complete state machine."""
 
@@ -95,7 +102,21 @@ class QueueModel(StoreRules):
         self.dispatch(index, hint=True, fault=fault, after=after)
 
     def dispatch(self, index: int, *, hint: bool, fault: Fault | None = None, after: int = 0) -> None:
-        """Run one dispatcher iteration, which settles outcomes and claims jobs for the free slots."""
+        """Run a dispatcher iteration, which settles outcomes and claims jobs, and more until the slots are full.
+
+        A claim may leave slots free if it empties a backlog. The next ones must fill these slots without another hint.
+        """
+        rest = self.iterate(index, hint=hint, fault=fault, after=after)
+        for _ in range(len(TOPICS) * len(PRIORITIES)):
+            if rest is None:
+                return
+            rest = self.iterate(index, hint=False, rest=rest)
+        raise AssertionError("a slot stays free although a job is ready")
+
+    def iterate(
+        self, index: int, *, hint: bool, fault: Fault | None = None, after: int = 0, rest: Unclaimed | None = None
+    ) -> Unclaimed | None:
+        """Run one dispatcher iteration, which has to continue with the *rest* of the previous one. Return its own."""
         worker, snapshot = self.workers[index], self.snapshot
         known, free, ready = worker.known(), worker.executor.capacity().room(PREFETCH), self.ready(worker.topics)
         decided = {key: attempt.outcome for key, attempt in known.items() if attempt.outcome}
@@ -111,7 +132,7 @@ class QueueModel(StoreRules):
             )
         changes = self.observe_worker(worker, known)
         if not responded:
-            return
+            return None
         self.check_settled(worker, snapshot, {known[key] for key in decided} - unstorable, changes[ChangeKind.END])
         # If a prefetched job is returned, the outcomes are written before the claim, which therefore sees them.
         settles_first = any(outcome.prefetched for outcome in decided.values())
@@ -121,11 +142,19 @@ class QueueModel(StoreRules):
             if change.event is Event.REQUEUED and (settles_first or change.key not in known)
         ]
         released = [row for row in released if row.topic in worker.topics and row.available_at <= self.snapshot.now]
-        if changes[ChangeKind.CLAIM] or (hint and not unstorable):
-            self.check_claims([change.old for change in changes[ChangeKind.CLAIM]], [*ready, *released], free)
+        taken = [change.old for change in changes[ChangeKind.CLAIM]]
+        assert len(taken) <= free
+        if rest is not None:  # jobs that have become ready meanwhile may be unknown to the worker
+            rest = self.check_claims(taken, [*{row.id: row for row in (*rest.jobs, *taken)}.values()], rest.slots)
+        elif taken or (hint and not unstorable):
+            rest = self.check_claims(taken, [*ready, *released], free)
         claims = [attempt.claim for attempt in worker.executor.submitted]
-        check_returned_claims(claims, changes[ChangeKind.CLAIM], worker.name)
+        by_topic = sorted(claims, key=lambda claim: (-claim.priority, claim.topic))
+        assert by_topic == sorted(sorted(claims, key=running_order), key=lambda claim: (-claim.priority, claim.topic))
+        assert [claim.priority for claim in claims] == [claim.priority for claim in by_topic]
+        check_returned_claims(sorted(claims, key=running_order), changes[ChangeKind.CLAIM], worker.name)
         self.claims += claims
+        return rest
 
     @rule(topic=st.sampled_from(TOPICS), obstacle=OBSTACLE, fault=st.sampled_from([None, None, *IMMEDIATE_FAULTS]))
     def notify_idle_worker(self, topic: str, obstacle: Obstacle | None, fault: Fault | None) -> None:
@@ -147,8 +176,12 @@ class QueueModel(StoreRules):
         self.check_orphans(worker)
         assert not (self.ready(TOPICS) and worker.executor.capacity().room())
 
-    def check_claims(self, taken: Collection[Row], ready: Collection[Row], free: int, /) -> None:
-        check_claim_order(taken, ready, free)
+    def check_claims(self, taken: Collection[Row], ready: Collection[Row], free: int, /) -> Unclaimed | None:
+        """Check the jobs that a claim has *taken*, and return what it has left to the next claim."""
+        check_claim_order(taken, ready, len(taken))
+        taken_ids = {row.id for row in taken}
+        rest = Unclaimed([row for row in ready if row.id not in taken_ids], free - len(taken))
+        return rest if rest.jobs and rest.slots > 0 else None
 
     def observe_worker(self, worker: SteppedWorker, known: Collection[Key]) -> dict[ChangeKind, list[Change]]:
         """Check and return a worker's changes, which may only be claims, outcomes and releases."""
