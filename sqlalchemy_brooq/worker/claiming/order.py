@@ -204,7 +204,9 @@ class BacklogOrder:
                 self._cursors[backlog] = max(cursor, to_cursor(claim.available_at, claim.id))
         self._slot_time.add_jobs(self._count_jobs(claims))
         keeps_turn = request.limited is not None and request.limited.awaits_lock
-        self._unfilled_slots = 0 if keeps_turn else max(0, min(self._free_slots, request.want) - len(claims))
+        # A claim without any job also passes on its room to prefetch, or one locked job could end all prefetching.
+        meant_for = min(self._free_slots, request.want) if claims else request.want
+        self._unfilled_slots = 0 if keeps_turn else max(0, meant_for - len(claims))
         has_passed_others = request.limited is not None and not keeps_turn and bool(self._next_in_line)
         self._follows_limited = has_passed_others and len(claims) < self._free_slots
 
