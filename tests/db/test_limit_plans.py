@@ -103,7 +103,7 @@ def test_selection_for_a_member_uses_indexes(engine: Engine, analyzed: bool) -> 
     parameters |= KeyRotation("t", fifo=True, siblings=siblings).search_parameters(10) | {"skip": []}
     selections = [limits_sql.next_jobs()]
     for fifo in (False, True):
-        selections += limits_sql.keyed_groups(fifo=fifo), limits_sql.unkeyed_groups(fifo=fifo)
+        selections += limits_sql.keyed_groups(fifo=fifo, shared=True), limits_sql.unkeyed_groups(fifo=fifo)
 
     with engine.begin() as connection:
         if analyzed:
