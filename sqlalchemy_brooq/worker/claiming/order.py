@@ -271,7 +271,11 @@ class BacklogOrder:
         return Counter(self._task(job.claim) for job in running)
 
     def _count_jobs(self, claims: Iterable[Claim]) -> Counter[_Account]:
-        return Counter(map(self._account, claims))
+        jobs: Counter[_Account] = Counter()
+        # A thousand jobs may be prefetched, so the task is looked up for each backlog and not for each job.
+        for backlog, count in Counter(map(attrgetter("priority", "topic"), claims)).items():
+            jobs[self._account(Backlog(*backlog))] += count
+        return jobs
 
 
 class SlotTime:
