@@ -132,7 +132,8 @@ class BacklogOrder:
         """Count the slot time since the previous call, and note that the *ready* backlogs now wait for a slot."""
         running = [(self._account(job.claim), now - job.started_at) for job in capacity.running]
         prefetched = self._count_jobs(job.claim for job in capacity.waiting)
-        self._slot_time.advance(now, capacity.slots, running, prefetched, set(map(self._account, ready)))
+        waiting = {(priority, self._limit_of.get(topic, topic)) for priority, topic in ready}
+        self._slot_time.advance(now, capacity.slots, running, prefetched, waiting)
 
     def forget_slot_time(self) -> None:
         """Start counting anew. During an outage, the time that passes is not used by any task."""
@@ -140,8 +141,14 @@ class BacklogOrder:
 
     def choose(self, ready: Sequence[Backlog], capacity: Capacity, now: float) -> NextClaim:
         """Return the next claim, given at least one of the `backlogs` whose jobs are *ready* to start."""
-        held, used = self._count_held(capacity.running), self._slot_time.used
-        line = sorted(ready, key=lambda each: (-each.priority, held[self._task(each)], used(self._account(each))))
+        held, used, limit_of = self._count_held(capacity.running), self._slot_time.used, self._limit_of
+
+        def rank(backlog: Backlog) -> tuple[int, int, float]:  # without calls, since there may be hundreds of backlogs
+            priority, topic = backlog
+            task = limit_of.get(topic, topic)
+            return -priority, held.get(task, 0), used.get((priority, task), 0.0)
+
+        line = sorted(ready, key=rank)
         if refill := self._find_refill(line):
             top_priority, line = line[0].priority, refill
             if line[0].priority < top_priority:
@@ -229,7 +236,7 @@ class BacklogOrder:
         self, peers: Sequence[Backlog], held: Counter[str], capacity: Capacity, now: float
     ) -> tuple[int, Sequence[Backlog]] | None:
         """Return the size and the backlogs of the next claim, if one of the free slots is due to a limited topic."""
-        shares = Counter(islice(self._give_slots(peers, held), capacity.room()))
+        shares = Counter(self._give_slots(peers, held, capacity.room()))
         limited = next((backlog for backlog in shares if backlog.topic in self._limited), None)
         if limited is None:
             return None
@@ -241,22 +248,24 @@ class BacklogOrder:
 
     def _divide(self, want: int, peers: Sequence[Backlog], held: Counter[str]) -> Counter[Backlog]:
         """Return each backlog's share of *want* jobs, and then one job each for the next `FALLBACK_TOPICS`."""
-        slots = self._give_slots(peers, held)
+        slots = self._give_slots(peers, held, want + FALLBACK_TOPICS)
         shares = Counter(islice(slots, want))
-        for backlog in islice(slots, FALLBACK_TOPICS):
+        for backlog in slots:
             if backlog in shares:
                 break
             shares[backlog] = 1
         return shares
 
-    def _give_slots(self, peers: Sequence[Backlog], held: Counter[str]) -> Iterator[Backlog]:
-        """Yield the backlog that gets each further slot, without end. *peers* have one priority, and are in order."""
+    def _give_slots(self, peers: Sequence[Backlog], held: Counter[str], count: int) -> Iterator[Backlog]:
+        """Yield the backlog that gets each of *count* slots. *peers* have one priority, and are in order."""
         by_task: defaultdict[str, list[Backlog]] = defaultdict(list)
         for backlog in peers:
             by_task[self._task(backlog)].append(backlog)
+            if len(by_task) >= count:  # each of them gets a slot before any later task does
+                break
         heap = [(held[task], position, cycle(backlogs)) for position, (task, backlogs) in enumerate(by_task.items())]
         heapq.heapify(heap)
-        while True:
+        for _ in range(count):
             slots, position, backlogs = heap[0]
             yield next(backlogs)
             heapq.heapreplace(heap, (slots + 1, position, backlogs))
@@ -289,14 +298,11 @@ class SlotTime:
     """
 
     def __init__(self) -> None:
-        self._used: dict[_Account, float] = {}
+        self.used: dict[_Account, float] = {}
+        """The seconds of each task at each priority, unless they are zero."""
         self._counted_at = 0.0
         self._waiting: Collection[_Account] = ()
         self._jobs: Counter[_Account] = Counter()  # running or prefetched at that time, or claimed since
-
-    def used(self, account: _Account) -> float:
-        """Return the slot time of a task at a priority, in seconds."""
-        return self._used.get(account, 0.0)
 
     def add_jobs(self, jobs: Counter[_Account]) -> None:
         """Note that *jobs* were claimed."""
@@ -321,7 +327,7 @@ class SlotTime:
         """
         jobs = Counter(account for account, _ in running) + prefetched
         elapsed, ended = now - self._counted_at, self._jobs - jobs
-        used = defaultdict(float, self._used)
+        used = defaultdict(float, self.used)
         remaining = slots * elapsed
         for account, age in running:
             seconds = min(age, elapsed) if ended else elapsed  # it may have followed an ended job in its slot
@@ -331,7 +337,7 @@ class SlotTime:
         seconds_per_job = min(elapsed, remaining / max(ended.total(), 1))
         for account, count in ended.items():
             used[account] += count * seconds_per_job
-        self._used = _subtract_least(used, self._waiting)
+        self.used = _subtract_least(used, self._waiting)
         self._counted_at, self._waiting, self._jobs = now, waiting, jobs
 
 
