@@ -8,7 +8,8 @@ from tests.chaos.faults import MIN_FREEZES_PAST_LEASE
 from tests.chaos.run import Plan, Report, run
 from tests.chaos.workload import MAX_ATTEMPTS
 
-pytestmark = pytest.mark.slow
+# The run fails by itself if it stalls, but takes several times as long beside other tests.
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")

@@ -220,17 +220,20 @@ class BacklogOrder:
     def _find_refill(self, line: Sequence[Backlog]) -> list[Backlog]:
         """Return the backlogs in *line* that have yet to be offered the slots that the latest claim has left empty.
 
-        A member of a `Limit` is left out while a sibling is more urgent, or it would get the next token out of turn.
+        A member of a `Limit` must not get the next token or place out of turn. So if a sibling is ahead of it, that
+        sibling is asked again first; and if the sibling is more urgent, the member is left out.
         """
         if not self._unfilled_slots:
             return []
-        most_urgent = {self._task(backlog): backlog for backlog in reversed(line)}
-        refill = []
-        for backlog in line:
-            first = most_urgent[self._task(backlog)]
-            if backlog in self._next_in_line and (backlog.topic == first.topic or backlog.priority == first.priority):
-                refill.append(backlog)
-        return refill
+        first_of_task = {self._task(backlog): backlog for backlog in reversed(line)}
+        refill = set()
+        for backlog in self._next_in_line.intersection(line):
+            first = first_of_task[self._task(backlog)]
+            if first.topic == backlog.topic:
+                refill.add(backlog)
+            elif first.priority == backlog.priority:
+                refill.update((first, backlog))
+        return [backlog for backlog in line if backlog in refill]
 
     def _choose_limited(
         self, peers: Sequence[Backlog], held: Counter[str], capacity: Capacity, now: float

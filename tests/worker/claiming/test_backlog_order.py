@@ -227,6 +227,17 @@ def test_topics_that_count_as_one_task_take_turns_by_job() -> None:
     assert started["slow"] == pytest.approx(started["quick"], abs=1)
 
 
+def test_member_does_not_get_the_turn_of_a_sibling_that_found_the_limit_full() -> None:
+    members = {"a": "crm", "b": "crm"}
+    worker = Worker(2, members, limit_of=members).add("a", jobs=0).add("b").add("less urgent", priority=-1)
+    worker.claim()
+
+    worker.ready[Backlog(0, "a")] = 1  # a job has ended, so that both could start one
+    worker.claim()
+
+    assert worker.claims == [{}, {"a": 1}]
+
+
 def test_slots_that_a_limited_topic_leaves_empty_go_to_a_lower_priority() -> None:
     worker = Worker(4, "a", per_claim=1).add("a", priority=1).add("b")
 
