@@ -347,19 +347,19 @@ def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list
     """Give the rows that have a concurrency key an increasing ``created_at``, whatever the order of their inserts.
 
     FIFO topics run in the order of ``created_at``, and a parent must sort before its children. So a row without a
-    concurrency key also gets a timestamp if its parent has received a timestamp, as do all later rows: their topics may
-    share a `Limit`. The remaining rows keep the column's default, which is the start of the transaction.
+    concurrency key also gets a timestamp if its parent has received a timestamp, as do all later rows of its topic. The
+    remaining rows keep the column's default, which is the start of the transaction.
     """
     if len(rows) == 1 or not any("concurrency_key" in row.extra for row in rows):
         return rows
     indexes: dict[UUID, int] = {}
-    has_keyless_row = False  # with a timestamp
+    following_topics = set()
     for index, row in enumerate(rows):
         if "concurrency_key" in row.extra:
             indexes[row.id] = index
-        elif has_keyless_row or any(parent in indexes for parent in row.parents or ()):
+        elif row.topic in following_topics or any(parent in indexes for parent in row.parents or ()):
             indexes[row.id] = index
-            has_keyless_row = True
+            following_topics.add(row.topic)
     if any("created_at" not in rows[index].extra for index in indexes.values()):
         start = connection.execute(sql.statement_time()).scalar_one().astimezone(UTC)
         # Inserting a row takes longer than a microsecond, so the next chunk starts after this one.

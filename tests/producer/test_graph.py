@@ -224,16 +224,6 @@ def test_referenced_job_does_not_overtake_its_key_in_another_topic(shop: Engine,
 
 
 @pytest.mark.extended
-def test_job_without_a_key_does_not_overtake_a_child_in_another_topic(engine: Engine) -> None:
-    parent = Job("parent", concurrency_key="k")
-
-    add_jobs(engine, parent, Job("create", depends_on=[parent]), Job("delete"))
-
-    ordered = sorted(committed_jobs(engine), key=lambda job: (job.created_at, job.id))
-    assert [job.topic for job in ordered] == ["parent", "create", "delete"]
-
-
-@pytest.mark.extended
 def test_child_can_have_id_of_referenced_duplicate(shop: Engine, session: Session) -> None:
     (stored,) = add_jobs(shop, Job("t", idempotency_key="k"))
     duplicate = Job("t", idempotency_key="k")
