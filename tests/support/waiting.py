@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from collections.abc import Callable, Mapping
@@ -14,8 +15,8 @@ from sqlalchemy import Engine, text
 
 T = TypeVar("T")
 
-WAIT_TIMEOUT: Final = 120.0
-"""Seconds to wait for a condition. Generous, because only a failing test waits this long."""
+WAIT_TIMEOUT: Final = float(os.environ.get("BROOQ_TEST_WAIT_TIMEOUT", "30"))
+"""Seconds to wait for a condition. Only a failing test waits this long."""
 LATENCY_TRIES: Final = 5
 MAX_VALUE_LENGTH: Final = 2000
 
