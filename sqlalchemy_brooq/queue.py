@@ -58,7 +58,7 @@ from sqlalchemy_brooq.util.signatures import (
     qualified_name,
 )
 from sqlalchemy_brooq.worker.execution.eventloop import run_in_thread, running_loop
-from sqlalchemy_brooq.worker.services.autostop import RunOptions
+from sqlalchemy_brooq.worker.options import RunOptions
 from sqlalchemy_brooq.worker.worker import Health, StopReport
 
 if TYPE_CHECKING:

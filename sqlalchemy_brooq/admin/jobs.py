@@ -22,8 +22,8 @@ from sqlalchemy.exc import DataError, OperationalError
 from sqlalchemy_brooq.admin.redact import NOT_IN_JSON, OMITTED, RawJson, Redactor, format_iso, from_json
 from sqlalchemy_brooq.config import server_timeout
 from sqlalchemy_brooq.db.errors import QUERY_CANCELED, sqlstate
+from sqlalchemy_brooq.db.sql import filters as filters_sql
 from sqlalchemy_brooq.db.sql import jobs as jobs_sql
-from sqlalchemy_brooq.db.sql import search as search_sql
 from sqlalchemy_brooq.db.sql.common import set_statement_timeout
 from sqlalchemy_brooq.db.sql.jobs import JSON_FIELDS, PRIVATE_FIELDS, Conditions, Order, TimeBound, Waiting
 from sqlalchemy_brooq.db.sql.replays import has_replay
@@ -151,19 +151,19 @@ class JobQuery:
         filters = self._filters(bounded=bounded, now=now)
         if self.search is None:
             return filters
-        columns = [name for name in search_sql.TEXT_COLUMNS if not self.redactor.covers([name])]
-        matches = [search_sql.match_column(name, self.search) for name in columns]
+        columns = [name for name in filters_sql.TEXT_COLUMNS if not self.redactor.covers([name])]
+        matches = [filters_sql.match_column(name, self.search) for name in columns]
         if not self.redactor.covers(["payload"]):
-            matches.append(search_sql.match_value(self.search, self.redactor.names))
+            matches.append(filters_sql.match_value(self.search, self.redactor.names))
         alternatives = [[*filters, or_(false(), *matches)]]
         # IDs, and the keys that have an index, are also found before the default period.
         if self.key is None:
             filters = self._filters(bounded=False, now=now)
             if {"idempotency_key", "unique_key"}.issubset(columns):
                 alternatives.append([*filters, *jobs_sql.match_topics(self.topics, self.search)])
-        if (has_id := search_sql.match_id(self.search)) is not None:
+        if (has_id := filters_sql.match_id(self.search)) is not None:
             alternatives.append([*filters, has_id])
-        return [search_sql.match_any(alternatives)]
+        return [filters_sql.match_any(alternatives)]
 
     def _filters(self, *, bounded: bool, now: datetime | None) -> Conditions:
         ended = jobs_sql.match_range("updated_at", self.period if bounded else self.ended_since, self.ended_until, now)
@@ -443,9 +443,9 @@ def find_ids(transactions: Transactions, query: JobQuery, *, limit: int, timeout
 
 def find_by_id(transactions: Transactions, text: str, *, limit: int, timeout: timedelta) -> list[JobView]:
     """Return up to *limit* jobs of any age whose full or short ID is *text*, newest first."""
-    if (has_id := search_sql.match_id(text)) is None:
+    if (has_id := filters_sql.match_id(text)) is None:
         return []
-    statement = jobs_sql.page([search_sql.match_any([[has_id]])], (), limit, by_end=False, after=())
+    statement = jobs_sql.page([filters_sql.match_any([[has_id]])], (), limit, by_end=False, after=())
     return [JobView.from_row(row) for row in fetch_rows(transactions, statement, timeout)]
 
 

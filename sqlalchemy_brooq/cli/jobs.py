@@ -28,8 +28,8 @@ from sqlalchemy_brooq.cli.options import (
     limit_option,
     option_group,
 )
+from sqlalchemy_brooq.db.sql.filters import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.db.sql.jobs import PRIVATE_FIELDS, Order, Waiting
-from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH, match_id
 from sqlalchemy_brooq.db.transactions import Transactions
 from sqlalchemy_brooq.models.faults import describe_fault
 from sqlalchemy_brooq.states import CLAIMABLE, LEASED, TERMINAL, JobState

@@ -57,7 +57,7 @@ from sqlalchemy_brooq.util.credentials import mask_secrets
 from sqlalchemy_brooq.util.forks import STOP_SIGNALS
 from sqlalchemy_brooq.util.platforms import IS_POSIX, require_native_threads
 from sqlalchemy_brooq.worker.execution.retirement import Retirement
-from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
+from sqlalchemy_brooq.worker.options import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
 

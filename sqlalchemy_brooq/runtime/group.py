@@ -25,7 +25,7 @@ from sqlalchemy_brooq.util.compat import run_exit_functions
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.platforms import require_native_threads
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop, ThreadFuture, running_loop
-from sqlalchemy_brooq.worker.services.autostop import ExitTimer, RunOptions
+from sqlalchemy_brooq.worker.options import ExitTimer, RunOptions
 from sqlalchemy_brooq.worker.worker import Health, StopReport, Worker
 
 T = TypeVar("T")

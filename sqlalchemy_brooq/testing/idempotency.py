@@ -32,7 +32,7 @@ from sqlalchemy_brooq.testing.runner import WorkerFactory, ensure_enqueued, work
 from sqlalchemy_brooq.testing.worker import BATCHES_PER_ATTEMPT, CRASHED, AttemptHook, AttemptRecord
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.worker.execution import steprecords
-from sqlalchemy_brooq.worker.execution.batches import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
+from sqlalchemy_brooq.worker.execution.backfills import LOAD_CURSOR, SAVE_CURSOR, SET_MERGE_JOINS
 from sqlalchemy_brooq.worker.store import SETTLE_STATEMENTS
 
 # A crash before one of these statements would be no different from a crash before the next one.

@@ -12,8 +12,8 @@ from uuid import UUID
 from markupsafe import Markup, escape
 
 from sqlalchemy_brooq.admin.redact import RawJson, format_iso
+from sqlalchemy_brooq.db.sql.filters import SHORT_ID_LENGTH
 from sqlalchemy_brooq.db.sql.jobs import TOO_LARGE
-from sqlalchemy_brooq.db.sql.search import SHORT_ID_LENGTH
 from sqlalchemy_brooq.util import pluralize
 from sqlalchemy_brooq.util.durations import largest_units
 

@@ -29,7 +29,7 @@ from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.runtime.group import QueueGroup
 from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.worker.claiming.prefetch import MAX_WAIT, Prefetch
-from sqlalchemy_brooq.worker.services.autostop import RunOptions
+from sqlalchemy_brooq.worker.options import RunOptions
 from sqlalchemy_brooq.worker.store import Backlog
 from tests.chaos.shared_limit import DEFAULT_POOL_MEMBERS
 from tests.chaos.workflows import QUICK_TOPIC

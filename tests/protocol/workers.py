@@ -21,8 +21,8 @@ from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.options import RunOptions
 from sqlalchemy_brooq.worker.service import SHARED
-from sqlalchemy_brooq.worker.services.autostop import RunOptions
 from sqlalchemy_brooq.worker.store import JobStore
 from sqlalchemy_brooq.worker.worker import Worker
 from tests.protocol.changes import Change, Key, key_of

@@ -26,7 +26,7 @@ from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.worker.execution.retirement import Cause
 from sqlalchemy_brooq.worker.execution.taskstatus import TaskStatus
-from sqlalchemy_brooq.worker.services.autostop import RunOptions
+from sqlalchemy_brooq.worker.options import RunOptions
 from sqlalchemy_brooq.worker.worker import StopReport
 
 STDERR: Final = 2

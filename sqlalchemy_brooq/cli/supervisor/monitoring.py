@@ -12,7 +12,7 @@ from wsgiref.types import WSGIApplication
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.core import CounterMetricFamily
 
-from sqlalchemy_brooq.cli.supervisor.process import Replica, State, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import Position, State, WorkerProcess
 from sqlalchemy_brooq.telemetry.metrics import Metrics
 from sqlalchemy_brooq.telemetry.server import HealthApp, combine_health
 
@@ -26,50 +26,52 @@ Families = list[Any]
 """Serialized metrics: ``(name, documentation, type, samples)``, where a sample is ``(name, labels, value)``."""
 
 
-def create_health_app(replicas: Sequence[Replica], aggregator: MetricsAggregator, token: str | None) -> WSGIApplication:
-    """Return the WSGI application that serves the combined health and metrics of *replicas*."""
-    return HealthApp(lambda: _check_health(replicas), _SupervisorMetrics(replicas, aggregator), token)
+def create_health_app(
+    positions: Sequence[Position], aggregator: MetricsAggregator, token: str | None
+) -> WSGIApplication:
+    """Return the WSGI application that serves the combined health and metrics of *positions*."""
+    return HealthApp(lambda: _check_health(positions), _SupervisorMetrics(positions, aggregator), token)
 
 
-def _check_health(replicas: Sequence[Replica]) -> dict[str, Any]:
+def _check_health(positions: Sequence[Position]) -> dict[str, Any]:
     deadline = time.monotonic() + RESPONSE_TIMEOUT
-    processes = _loaded_processes(replicas)
+    processes = _loaded_processes(positions)
     futures = {process: process.request("health") for process in processes}
     responses = {process: _wait_for(future, deadline) for process, future in futures.items()}
-    own = [_replica_health(replica, responses) for replica in replicas]
-    reports = [_identify(replica, replica.process) | health for replica, health in zip(replicas, own, strict=True)]
-    for replica in replicas:
-        for process in list(replica.retiring):
+    own = [_position_health(position, responses) for position in positions]
+    reports = [_identify(position, position.process) | health for position, health in zip(positions, own, strict=True)]
+    for position in positions:
+        for process in list(position.retiring):
             # Its jobs still count, but it offers no slots, and its stuck handler is already being dealt with.
             retiring = {"healthy": True, "reason": "retiring", "slots": 0}
-            reports.append(_identify(replica, process) | (responses.get(process) or {}) | retiring)
-    if processes != _loaded_processes(replicas):  # a process was replaced, so its report is stale
-        return _check_health(replicas)
-    details = own[0] if len(replicas) == 1 else {}
+            reports.append(_identify(position, process) | (responses.get(process) or {}) | retiring)
+    if processes != _loaded_processes(positions):  # a process was replaced, so its report is stale
+        return _check_health(positions)
+    details = own[0] if len(positions) == 1 else {}
     return {**details, **combine_health(reports), "processes": reports}
 
 
-def _replica_health(replica: Replica, responses: Mapping[WorkerProcess, Any]) -> dict[str, Any]:
-    process, now = replica.process, time.monotonic()
-    if replica.finished or (process is not None and process.state is State.FINISHED):
+def _position_health(position: Position, responses: Mapping[WorkerProcess, Any]) -> dict[str, Any]:
+    process, now = position.process, time.monotonic()
+    if position.finished or (process is not None and process.state is State.FINISHED):
         return {"healthy": True, "reason": "finished"}
-    if now < replica.healthy_until:
+    if now < position.healthy_until:
         return {"healthy": True, "reason": "replacing"}
     if process is None:
-        if replica.retiring and replica.start_at <= now:
+        if position.retiring and position.start_at <= now:
             return {"healthy": False, "reason": "waiting for a retiring process to exit"}
-        return {"healthy": False, "reason": f"exited; restarting in {max(replica.start_at - now, 0.0):.1f} s"}
+        return {"healthy": False, "reason": f"exited; restarting in {max(position.start_at - now, 0.0):.1f} s"}
     reason = "starting" if process.state < State.READY else "not responding"
     return responses.get(process) or {"healthy": False, "reason": reason}
 
 
-def _identify(replica: Replica, process: WorkerProcess | None) -> dict[str, Any]:
-    return {"process": replica.index, "pid": process and process.pid, "restarts": replica.restarts}
+def _identify(position: Position, process: WorkerProcess | None) -> dict[str, Any]:
+    return {"process": position.index, "pid": process and process.pid, "restarts": position.restarts}
 
 
-def _loaded_processes(replicas: Sequence[Replica]) -> list[WorkerProcess]:
+def _loaded_processes(positions: Sequence[Position]) -> list[WorkerProcess]:
     """Return the current and the retiring processes that can answer requests."""
-    processes = [process for replica in replicas for process in (replica.process, *replica.retiring)]
+    processes = [process for position in positions for process in (position.process, *position.retiring)]
     return [process for process in processes if process is not None and process.state is not State.LOADING]
 
 
@@ -80,18 +82,18 @@ def _wait_for(future: Future[Any], deadline: float) -> Any:
         return None
 
 
-def restarts_metric(replicas: Sequence[Replica]) -> Metric:
+def restarts_metric(positions: Sequence[Position]) -> Metric:
     """Return ``brooq_process_restarts_total``, which only a supervisor has."""
-    restarts = sum(replica.restarts for replica in replicas)
+    restarts = sum(position.restarts for position in positions)
     return CounterMetricFamily("brooq_process_restarts", "Worker processes that exited abnormally.", restarts)
 
 
 class _SupervisorMetrics(Metrics):
     """The supervisor's own metrics, together with those of the workers, which it queries on every scrape."""
 
-    def __init__(self, replicas: Sequence[Replica], aggregator: MetricsAggregator) -> None:
+    def __init__(self, positions: Sequence[Position], aggregator: MetricsAggregator) -> None:
         super().__init__(CollectorRegistry())
-        self.replicas = replicas
+        self.positions = positions
         self.aggregator = aggregator
 
     def exposed(self) -> CollectorRegistry:
@@ -100,7 +102,7 @@ class _SupervisorMetrics(Metrics):
         return registry
 
     def collect(self) -> Iterator[Metric]:
-        processes = [process for process in _loaded_processes(self.replicas) if process.state >= State.READY]
+        processes = [process for process in _loaded_processes(self.positions) if process.state >= State.READY]
 
         # The main loop feeds the responses to the aggregator. An unresponsive worker keeps its last values.
         deadline = time.monotonic() + RESPONSE_TIMEOUT
@@ -108,7 +110,7 @@ class _SupervisorMetrics(Metrics):
             _wait_for(future, deadline)
         self.aggregator.update(pid=0, index=0, families=serialize_metrics(self.requests.collect()))
         yield from self.aggregator.collect()
-        yield restarts_metric(self.replicas)
+        yield restarts_metric(self.positions)
 
         # Table-wide gauges come from a single worker. Try unresponsive ones last, as they would use up the timeout.
         deadline = time.monotonic() + RESPONSE_TIMEOUT
@@ -122,10 +124,10 @@ class MetricsAggregator:
     """Sums the metrics of all worker processes. Thread-safe.
 
     The counters of exited workers stay in the sums, because Prometheus treats a decrease as a reset. The application's
-    own gauges may not be additive, so they come from the newest process of each replica.
+    own gauges may not be additive, so they come from the newest process of each position.
 
     Args:
-        labeled: Whether to label the application's gauges with the index of their replica.
+        labeled: Whether to label the application's gauges with the index of their position.
     """
 
     def __init__(self, *, labeled: bool = True) -> None:

@@ -22,7 +22,7 @@ from typing import Final
 
 from sqlalchemy_brooq.cli.logs import configure_root_logger, print_banner
 from sqlalchemy_brooq.cli.supervisor.monitoring import MetricsAggregator, create_health_app
-from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Replica, State, WorkerProcess
+from sqlalchemy_brooq.cli.supervisor.process import EXIT_TIMEOUT, Message, Position, State, WorkerProcess
 from sqlalchemy_brooq.cli.supervisor.reloader import SourceWatcher
 from sqlalchemy_brooq.telemetry.server import BindError, HealthServer
 from sqlalchemy_brooq.util import describe_topics, pluralize
@@ -78,19 +78,19 @@ class Supervisor:
         self._burst = burst
         self._watcher = SourceWatcher(watch) if watch else None
         self._command = command
-        self._replicas = [Replica(index) for index in range(processes)]
+        self._positions = [Position(index) for index in range(processes)]
         self._processes: dict[int, WorkerProcess] = {}
         self._exited_workers: dict[str, float] = {}  # name of a dead worker -> when its leases expire anyway
         self._metrics = MetricsAggregator(labeled=processes > 1)
         self._server: HealthServer | None = None
 
-        # Rolling restart: the replicas that are left, and the new process that is starting.
-        self._restart_queue: deque[Replica] = deque()
+        # Rolling restart: the positions that are left, and the new process that is starting.
+        self._restart_queue: deque[Position] = deque()
         self._replacement: WorkerProcess | None = None
         self._restarted_at = -math.inf
 
         self._started = False  # at least one worker has been ready
-        self._slots: dict[int, int] = {}  # the number of slots by index, for each replica that has been ready
+        self._slots: dict[int, int] = {}  # the number of slots by index, for each position that has been ready
         self._retired_at = -math.inf  # when a retiring process last exited
         self._stopping = False
         self._signaled_at: float | None = None
@@ -103,7 +103,7 @@ class Supervisor:
     def run(self) -> int:
         """Run until all workers have stopped after a signal, a fatal error or a burst, and return the exit code."""
         try:
-            while self._processes or not (self._stopping or all(replica.finished for replica in self._replicas)):
+            while self._processes or not (self._stopping or all(position.finished for position in self._positions)):
                 self._run_due_actions()
                 self._wait_for_messages()
                 for signum in self._signals.read():
@@ -121,7 +121,7 @@ class Supervisor:
 
     def _wait_for_messages(self) -> None:
         deadlines = [process.kill_at for process in self._processes.values()]
-        deadlines += [replica.start_at for replica in self._vacant_replicas()]
+        deadlines += [position.start_at for position in self._vacant_positions()]
         start = time.monotonic()
         events = self._selector.select(min([start + _POLL_INTERVAL, *deadlines]) - start)
         for process in self._processes.values():
@@ -135,38 +135,38 @@ class Supervisor:
         now = time.monotonic()
         for process in self._processes.values():
             _kill_if_overdue(process, now)
-        for replica in self._replicas:
-            _make_room(replica, now)
-            _report_crashes(replica)
+        for position in self._positions:
+            _make_room(position, now)
+            _report_crashes(position)
         self._continue_rolling_restart()
-        for replica in self._vacant_replicas():
-            if replica.start_at <= now:
-                replica.process = self._spawn(replica)
+        for position in self._vacant_positions():
+            if position.start_at <= now:
+                position.process = self._spawn(position)
 
     # Starting and stopping
 
-    def _vacant_replicas(self) -> list[Replica]:
-        """Return the replicas that need a new process, and have room for it."""
+    def _vacant_positions(self) -> list[Position]:
+        """Return the positions that need a new process, and have room for it."""
         if self._stopping:
             return []
         # The first worker starts alone, so that a broken application, setting or database is reported only once.
-        replicas = self._replicas if self._started else self._replicas[:1]
-        return [each for each in replicas if not (each.process or each.finished) and self._has_room(each)]
+        positions = self._positions if self._started else self._positions[:1]
+        return [each for each in positions if not (each.process or each.finished) and self._has_room(each)]
 
-    def _has_room(self, replica: Replica) -> bool:
-        processes = [process for process in self._processes.values() if process.index == replica.index]
+    def _has_room(self, position: Position) -> bool:
+        processes = [process for process in self._processes.values() if process.index == position.index]
         lacks_memory = any("max_memory" in process.causes for process in processes)
         return len(processes) < MAX_PROCESSES_PER_REPLICA and not lacks_memory
 
     def _any_process(self, state: State) -> bool:
         return any(process.state is state for process in self._processes.values())
 
-    def _spawn(self, replica: Replica) -> WorkerProcess | None:
+    def _spawn(self, position: Position) -> WorkerProcess | None:
         try:
-            process = WorkerProcess(replica.index, self._command)
+            process = WorkerProcess(position.index, self._command)
         except OSError as error:
-            delay = _back_off(replica)
-            log.error("could not start process %d, retrying in %.1f s: %s", replica.index, delay, error)  # noqa: TRY400
+            delay = _back_off(position)
+            log.error("could not start process %d, retrying in %.1f s: %s", position.index, delay, error)  # noqa: TRY400
             return None
         self._processes[process.pid] = process
         self._metrics.update(process.pid, process.index, [])  # so that the aggregator knows which process is newer
@@ -213,43 +213,43 @@ class Supervisor:
         """
         log.info("%s has changed; reloading", path)
         self._slots.clear()
-        for replica in self._replicas:
-            replica.reset_delay()
+        for position in self._positions:
+            position.reset_delay()
         for process in self._processes.values():
             process.stop_within_grace()
 
     # Rolling restart
 
     def _begin_rolling_restart(self) -> None:
-        log.info("rolling restart of %d processes", len(self._replicas))
-        self._restart_queue = deque(self._replicas)
+        log.info("rolling restart of %d processes", len(self._positions))
+        self._restart_queue = deque(self._positions)
         self._restarted_at = time.monotonic()
         if self._replacement is not None:
             self._replacement.stop()  # it has loaded the previous code, and may be hung
 
     def _continue_rolling_restart(self) -> None:
         """Replace the next process, once the previous one and those that retire with the old code have exited."""
-        retiring = [process for replica in self._restart_queue for process in replica.retiring]
+        retiring = [process for position in self._restart_queue for process in position.retiring]
         for process in retiring:
             process.stop()
         if self._restart_queue and not (retiring or self._replacement or self._any_process(State.STOPPING)):
             self._replace(self._restart_queue.popleft())
 
-    def _replace(self, replica: Replica) -> None:
-        """Spawn a second process for *replica*. The old one keeps running until the new one is ready."""
-        replica.reset_delay()
-        if replica.process is None:
+    def _replace(self, position: Position) -> None:
+        """Spawn a second process for *position*. The old one keeps running until the new one is ready."""
+        position.reset_delay()
+        if position.process is None:
             return
-        if replica.process.state is not State.READY:
-            replica.process.stop()
+        if position.process.state is not State.READY:
+            position.process.stop()
             return
-        self._replacement = self._spawn(replica)
+        self._replacement = self._spawn(position)
         if self._replacement is None:
             self._abort_rolling_restart("could not start a process")
 
     def _promote(self, process: WorkerProcess) -> None:
-        replica = self._replicas[process.index]
-        previous, replica.process = replica.process, process
+        position = self._positions[process.index]
+        previous, position.process = position.process, process
         self._replacement = None
         if previous is not None:
             log.info("%r is ready, stopping %r", process, previous)
@@ -303,21 +303,21 @@ class Supervisor:
                 self._exit_code = _EXIT_FAILURE
 
     def _retire(self, process: WorkerProcess) -> None:
-        """Vacate the replica of *process*, so that the main loop starts its replacement."""
+        """Vacate the position of *process*, so that the main loop starts its replacement."""
         self._mark_ready(process)  # its first jobs can be faster than its "ready" message
         process.advance(State.RETIRING)
-        replica = self._replicas[process.index]
-        replica.retiring.append(process)
-        replica.healthy_until = time.monotonic() + REPLACEMENT_TIMEOUT
-        self._vacate(replica)
-        if replica.process is not None:  # a rolling restart has reached the process
+        position = self._positions[process.index]
+        position.retiring.append(process)
+        position.healthy_until = time.monotonic() + REPLACEMENT_TIMEOUT
+        self._vacate(position)
+        if position.process is not None:  # a rolling restart has reached the process
             process.stop()
 
-    def _vacate(self, replica: Replica) -> None:
-        """Remove the process from *replica*. If a rolling restart is starting its successor, that takes over."""
-        replica.process = None
-        if self._replacement is not None and self._replacement.index == replica.index:
-            replica.process, self._replacement = self._replacement, None
+    def _vacate(self, position: Position) -> None:
+        """Remove the process from *position*. If a rolling restart is starting its successor, that takes over."""
+        position.process = None
+        if self._replacement is not None and self._replacement.index == position.index:
+            position.process, self._replacement = self._replacement, None
 
     def _on_settings(self, process: WorkerProcess, message: Message) -> None:
         """Let the worker start once the health server is listening, so that no job is claimed if its port is busy."""
@@ -325,7 +325,7 @@ class Supervisor:
         process.shutdown_grace = message["grace"]
         process.lease = process.max_silence = message.get("lease", math.inf)
         if not self._started and self._server is None and message["listen"] is not None:
-            app = create_health_app(self._replicas, self._metrics, message["token"])
+            app = create_health_app(self._positions, self._metrics, message["token"])
             try:
                 self._server = HealthServer(app, *message["listen"])
             except BindError as error:
@@ -341,16 +341,16 @@ class Supervisor:
         if process.state >= State.READY:
             return
         process.advance(State.READY)
-        replica = self._replicas[process.index]
-        replica.healthy_until = 0.0
-        replica.reset_delay()
+        position = self._positions[process.index]
+        position.healthy_until = 0.0
+        position.reset_delay()
         if process is self._replacement:
             self._promote(process)
 
     def _on_ready(self, process: WorkerProcess, message: Message) -> None:
         self._mark_ready(process)
-        # Print the banner once each replica has been ready. If they retire quickly, they may never be ready together.
-        is_new, count = process.index not in self._slots, len(self._replicas)
+        # Print the banner once each position has been ready. If they retire quickly, they may never be ready together.
+        is_new, count = process.index not in self._slots, len(self._positions)
         self._slots[process.index] = message["slots"]
         if is_new and len(self._slots) == count:
             subject = "1 process serves" if count == 1 else f"{count} processes serve"
@@ -400,43 +400,43 @@ class Supervisor:
         return list(self._exited_workers)
 
     def _on_exit(self, process: WorkerProcess, code: int) -> None:
-        """Remove *process* from its replica, and decide by its last state what happens next."""
-        replica = self._replicas[process.index]
+        """Remove *process* from its position, and decide by its last state what happens next."""
+        position = self._positions[process.index]
         event = f"{process!r} {_describe_exit(code)}"
         if process is self._replacement:
             self._replacement = None
             if process.state is not State.STOPPING:
                 self._abort_rolling_restart(f"{event} during startup")
-                replica.restarts += 1
+                position.restarts += 1
             return
-        if process is replica.process:
-            replica.healthy_until = 0.0
-            self._vacate(replica)
-        elif process in replica.retiring:
-            replica.retiring.remove(process)
-            replica.reset_delay()  # it may have held a port or a lock that its replacement needs
+        if process is position.process:
+            position.healthy_until = 0.0
+            self._vacate(position)
+        elif process in position.retiring:
+            position.retiring.remove(process)
+            position.reset_delay()  # it may have held a port or a lock that its replacement needs
             self._retired_at = time.monotonic()
 
         match process.state:
             case State.LOADING | State.STARTING | State.FAILED:
                 self._on_failed_start(process, code, event)
             case State.CLAIMING | State.READY | State.RETIRING:
-                replica.restarts += 1
-                replica.unreported_crashes.append(event)
-                replica.failures, replica.start_at = 0, process.started_at + MIN_RESTART_DELAY
-                log.error("%s; %s", event, "its replacement takes over" if replica.process else "restarting")
+                position.restarts += 1
+                position.unreported_crashes.append(event)
+                position.failures, position.start_at = 0, process.started_at + MIN_RESTART_DELAY
+                log.error("%s; %s", event, "its replacement takes over" if position.process else "restarting")
             case _:
                 self._on_expected_exit(process, code, event)
 
     def _on_expected_exit(self, process: WorkerProcess, code: int, event: str) -> None:
-        replica = self._replicas[process.index]
+        position = self._positions[process.index]
         if process.state is State.FINISHED:
-            replica.finished = True
+            position.finished = True
         if code in (0, -signal.SIGTERM):  # SIGTERM kills a worker that is still starting
             if process.state is State.RETIRED:
                 log.info("%r has retired", process)
             return
-        replica.restarts += 1
+        position.restarts += 1
         log.error("%s %s", event, "after retiring" if process.state is State.RETIRED else "during shutdown")
         if process.state is State.FINISHED or (process.state is State.STOPPING and self._stopping):
             self._exit_code = self._exit_code or _EXIT_FAILURE
@@ -448,24 +448,24 @@ class Supervisor:
         an error fatal beside a retiring process, which may hold a port or a lock that the application needs. An
         application that has started once may load again, as when it connects to a service at import.
         """
-        replica = self._replicas[process.index]
-        replica.restarts += 1
+        position = self._positions[process.index]
+        position.restarts += 1
         if process.started_at < self._retired_at:
             log.error("%s; restarting", event)
             return
         is_known_error = process.state is State.FAILED
         is_fatal = (is_known_error and code != _EXIT_USAGE) or (code > 0 and not self._started) or self._burst
-        has_others = self._any_process(State.READY) or any(each.retiring for each in self._replicas)
+        has_others = self._any_process(State.READY) or any(each.retiring for each in self._positions)
         if self._watcher and code == _EXIT_USAGE and (is_known_error or self._started):
             log.error("%r could not start; waiting for the code to change", process)
-            replica.start_at = math.inf
-        elif is_fatal and not has_others and replica.process is None:
+            position.start_at = math.inf
+        elif is_fatal and not has_others and position.process is None:
             if self._started or code not in (_EXIT_FAILURE, _EXIT_USAGE):  # otherwise its own error is enough
                 log.error("%s and a restart would fail too; shutting down", event)
             self._exit_code = max(code, _EXIT_FAILURE)
             self._stop_all()
         else:
-            log.error("%s; restarting in %.1f s", event, _back_off(replica))
+            log.error("%s; restarting in %.1f s", event, _back_off(position))
 
 
 class _SignalReader:
@@ -520,38 +520,38 @@ def _kill_if_overdue(process: WorkerProcess, now: float) -> None:
         process.kill_frozen()
 
 
-def _make_room(replica: Replica, now: float) -> None:
-    """Stop a process with a stuck handler if *replica* has had no ready replacement for `REPLACEMENT_TIMEOUT`.
+def _make_room(position: Position, now: float) -> None:
+    """Stop a process with a stuck handler if *position* has had no ready replacement for `REPLACEMENT_TIMEOUT`.
 
     Of two such processes, the newer is stopped, because its jobs have less work to lose.
     """
-    stuck = [process for process in replica.retiring if "stuck" in process.causes]
-    is_served = replica.process is not None and replica.process.state is State.READY
-    is_exit_near = any(each.state is not State.RETIRING and not each.extends_grace for each in replica.retiring)
+    stuck = [process for process in position.retiring if "stuck" in process.causes]
+    is_served = position.process is not None and position.process.state is State.READY
+    is_exit_near = any(each.state is not State.RETIRING and not each.extends_grace for each in position.retiring)
     if not stuck or is_served or is_exit_near:
-        replica.stalled_since = None
-    elif replica.stalled_since is None:
-        replica.stalled_since = now
-    elif now >= replica.stalled_since + REPLACEMENT_TIMEOUT:
+        position.stalled_since = None
+    elif position.stalled_since is None:
+        position.stalled_since = now
+    elif now >= position.stalled_since + REPLACEMENT_TIMEOUT:
         log.error("%r has a stuck handler and no replacement yet; stopping it to make room", stuck[-1])
         stuck[-1].stop_within_grace()
 
 
-def _report_crashes(replica: Replica) -> None:
-    """Pass the crashes of *replica* to its current process, once that has configured the application's logging."""
-    process = replica.process
+def _report_crashes(position: Position) -> None:
+    """Pass the crashes of *position* to its current process, once that has configured the application's logging."""
+    process = position.process
     if process is not None and process.state is not State.LOADING:
-        while replica.unreported_crashes:
-            process.channel.send("crashed", text=replica.unreported_crashes.pop(0))
+        while position.unreported_crashes:
+            process.channel.send("crashed", text=position.unreported_crashes.pop(0))
 
 
-def _back_off(replica: Replica) -> float:
-    """Record a failure and postpone the next start of *replica*. Return the delay in seconds."""
-    replica.failures += 1
-    replica.healthy_until = 0.0
-    delay = min(MIN_RESTART_DELAY * 2.0 ** min(replica.failures - 1, 62), MAX_RESTART_DELAY)
+def _back_off(position: Position) -> float:
+    """Record a failure and postpone the next start of *position*. Return the delay in seconds."""
+    position.failures += 1
+    position.healthy_until = 0.0
+    delay = min(MIN_RESTART_DELAY * 2.0 ** min(position.failures - 1, 62), MAX_RESTART_DELAY)
     delay *= random.uniform(0.75, 1.25)  # noqa: S311 - jitter
-    replica.start_at = time.monotonic() + delay
+    position.start_at = time.monotonic() + delay
     return delay
 
 

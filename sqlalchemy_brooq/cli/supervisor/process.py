@@ -90,7 +90,7 @@ class WorkerProcess:
     """A spawned worker. `request` is thread-safe; only the main thread calls the other methods.
 
     Args:
-        index: Index of the replica that the process belongs to.
+        index: Index of the position that the process belongs to.
         command: The executable and its arguments.
 
     Raises:
@@ -212,8 +212,8 @@ class WorkerProcess:
 
 
 @dataclass
-class Replica:
-    """One of the N worker positions that the supervisor keeps filled. It outlives the processes that fill it."""
+class Position:
+    """A place for one worker process, which the supervisor keeps filled. ``--processes N`` makes N of them."""
 
     index: int
     process: WorkerProcess | None = None

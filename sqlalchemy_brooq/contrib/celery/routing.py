@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from fractions import Fraction
 from typing import Any, Final
 
 from sqlalchemy_brooq import ConfigError
@@ -18,6 +19,8 @@ from sqlalchemy_brooq.contrib.celery.messages import CONTENT_TYPE
 PRIORITIES: Final = range(-2, 3)
 MAX_NAME_LENGTH: Final = 255
 """The maximum length of a topic, and of the name of a schedule."""
+_MAX_RATE_PERIOD: Final = 10**6
+"""The longest period of a converted rate, in seconds."""
 _INVALID_IN_TOPIC: Final = re.compile(r"[^a-z0-9._-]")
 _INVALID_IN_POOL: Final = re.compile(r"[^\w.-]")
 
@@ -149,3 +152,9 @@ def limited_topic(name: str, queue: str) -> str:
 def pool_name(queue: str) -> str:
     """Return the worker pool of *queue*."""
     return _INVALID_IN_POOL.sub("-", queue).lstrip(".-")
+
+
+def rate_limit(task: Any) -> str | None:
+    """Return the ``rate_limit`` of *task* in our notation, which has no fractions."""
+    per_second = Fraction(internals.tasks_per_second(task)).limit_denominator(_MAX_RATE_PERIOD)
+    return f"{per_second.numerator}/{per_second.denominator}s" if per_second else None

@@ -27,11 +27,11 @@ from celery.exceptions import (
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.limits import HardLimitReached, Stopwatch, call_within_limits
 from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
 from sqlalchemy_brooq.contrib.celery.process import call_in_new_thread
 from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, limited_topic, queue_topic
 from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Fence, Sender
+from sqlalchemy_brooq.contrib.celery.timeouts import HardLimitReached, Stopwatch, call_within_limits
 from sqlalchemy_brooq.extension import OPAQUE_KEY, ExitIfForked, RunningJob, ThreadFuture
 
 _MAX_CRASHES: Final = 3
@@ -187,7 +187,10 @@ class Execution:
         counters = {_CRASHES: crashes, _REQUEUES: self._claim.requeues} if self._claim.requeues else {}
         # Set on_failure again: a replay copies it from its original, where `_end_reported` may have removed it.
         self._job.update({STARTED: True, **counters}, on_failure=queue_topic(self._message.queue))
-        self._job.set_repeatable(self._task.acks_late)
+        if not self._task.acks_late:
+            self._job.set_consequence_if_abandoned(
+                "the task has no acks_late, so its job will be dead with WorkerLostError until you replay it"
+            )
 
     def _guard_canvas(self) -> AbstractContextManager[None]:
         self.fence.check()

@@ -18,9 +18,9 @@ from sqlalchemy.orm import Session, scoped_session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import extension
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.contrib.celery.limits import Stopwatch
 from sqlalchemy_brooq.contrib.celery.messages import Message
 from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_topic
+from sqlalchemy_brooq.contrib.celery.timeouts import Stopwatch
 
 AnySession = Session | scoped_session[Any] | AsyncSession | async_scoped_session[Any]
 

@@ -12,7 +12,7 @@ from sqlalchemy import and_, bindparam, case, cast, exists, false, func, literal
 from sqlalchemy.sql.expression import ColumnElement, Executable
 from sqlalchemy.types import Double, Text
 
-from sqlalchemy_brooq.db.sql.batches import IS_CURSOR
+from sqlalchemy_brooq.db.sql.backfills import IS_CURSOR
 from sqlalchemy_brooq.db.sql.common import (
     IN_CHUNK,
     NOW,

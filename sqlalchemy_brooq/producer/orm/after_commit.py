@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy_brooq.db.errors import format_error
 from sqlalchemy_brooq.models import Job, use_tables
 from sqlalchemy_brooq.producer import insert, notify, shards
-from sqlalchemy_brooq.producer.orm import extensions
+from sqlalchemy_brooq.producer.orm import zope
 from sqlalchemy_brooq.states import Enqueued
 from sqlalchemy_brooq.util.compat import fire_after_begin, json_serializer
 from sqlalchemy_brooq.util.log import late_logger
@@ -103,7 +103,7 @@ def _begin(session: Session, connection: Connection, topic: str) -> Iterator[Non
 def _after_begin(session: Session, transaction: SessionTransaction | None, connection: Connection) -> None:
     vars(session).setdefault(_CONNECTIONS, {})[connection.engine] = connection
     if transaction is not None:
-        extensions.track_connection(transaction, connection)
+        zope.track_connection(transaction, connection)
 
 
 @event.listens_for(Session, "after_commit", insert=True)

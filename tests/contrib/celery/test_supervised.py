@@ -74,7 +74,7 @@ def test_retiring_process_waits_for_the_tasks_that_are_not_stuck(
     eventually(lambda: states(engine)[:2] == ["processing", "dead"])
 
     supervisor.process.terminate()
-    eventually(lambda: "waiting for Celery tasks" in supervisor.err)
+    eventually(lambda: "waiting beyond shutdown_grace" in supervisor.err)
     time.sleep(EXIT_TIMEOUT)
     (tmp_path / "release").touch()
 
@@ -94,7 +94,7 @@ def test_log_says_which_abandoned_task_will_run_again(
 
     supervisor.process.terminate()
     if cause == "second signal":
-        eventually(lambda: "waiting for Celery tasks" in supervisor.err)
+        eventually(lambda: "waiting beyond shutdown_grace" in supervisor.err)
         time.sleep(SIGNAL_REPEAT_WINDOW)
         supervisor.process.terminate()
 
@@ -111,7 +111,7 @@ def test_second_signal_ends_the_wait_after_sighup(app: Any, tmp_path: Path, supe
     eventually(lambda: calls(tmp_path))
     supervisor.announcement()
     supervisor.process.send_signal(signal.SIGHUP)
-    eventually(lambda: "waiting for Celery tasks" in supervisor.err)
+    eventually(lambda: "waiting beyond shutdown_grace" in supervisor.err)
     time.sleep(SIGNAL_REPEAT_WINDOW)
 
     supervisor.process.send_signal(second)

@@ -17,7 +17,7 @@ from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.runtime.group import QueueGroup
 from sqlalchemy_brooq.runtime.signals import StopSignals
 from sqlalchemy_brooq.worker.claiming import limits
-from sqlalchemy_brooq.worker.services.autostop import RunOptions
+from sqlalchemy_brooq.worker.options import RunOptions
 from tests.support.engines import make_async_engine
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.limited_topics import SEARCH, assert_stays_at, execute, snooze_once, wait_for_states

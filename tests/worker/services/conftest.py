@@ -3,23 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from sqlalchemy import URL, Engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.producer import notify
-from tests.support.pool_app import APP
 from tests.support.queues import MakeQueue
 from tests.support.recording import Notifications, capture_notifications
-
-
-@pytest.fixture
-def pool_app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Changes to a directory that contains the application of `tests.support.pool_app`."""
-    monkeypatch.chdir(tmp_path)
-    Path("shop.py").write_text(APP)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The supervisor and the scheduler on a server that restarts."""
+"""The scheduler on a server that restarts."""
 
 from __future__ import annotations
 
@@ -12,26 +12,10 @@ from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import RunningWorker, render_url
 from tests.support.deploys import SCHEDULED_APP
 from tests.support.local_postgres import LocalPostgres
-from tests.support.pool_app import serving_pid, start, start_waiting
 from tests.support.schedules import fired, gaps, run_sql
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.mark.usefixtures("pool_app")
-def test_outage_is_not_silence(postgres_server: LocalPostgres) -> None:
-    engine = create_engine(postgres_server.url(), poolclass=NullPool)
-    migrate(engine)
-    with start(engine, "--processes=1", "--lease=2s", QUEUE_WATCHDOG_GRACE="500ms") as worker:
-        _, pid = start_waiting(engine, "outage")
-        postgres_server.stop("immediate")
-        eventually(lambda: "hung" in worker.err)
-        Path("outage").touch()
-        postgres_server.start()
-
-        assert serving_pid(engine) == pid
-        assert worker.end() == 0
 
 
 def test_every_tick_has_one_job_despite_kills_and_a_restart(postgres_server: LocalPostgres, tmp_path: Path) -> None:

@@ -7,10 +7,12 @@ from itertools import pairwise
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, NullPool, create_engine
 
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.migrations import migrate
 from tests.support.commands import invoke_json
+from tests.support.local_postgres import LocalPostgres
 from tests.support.pool_app import serving_pid, start, start_waiting, states, wait_for
 from tests.support.processes import ROOT, is_alive
 from tests.support.queues import add_jobs
@@ -176,3 +178,18 @@ def test_workers_load_the_sitecustomize_of_the_command(engine: Engine, tmp_path:
 def test_no_processes_runs_jobs_in_the_command(engine: Engine) -> None:
     with start(engine, "--processes=0") as worker:
         assert serving_pid(engine) == worker.process.pid
+
+
+@pytest.mark.slow
+def test_outage_is_not_silence(postgres_server: LocalPostgres) -> None:
+    engine = create_engine(postgres_server.url(), poolclass=NullPool)
+    migrate(engine)
+    with start(engine, "--processes=1", "--lease=2s", QUEUE_WATCHDOG_GRACE="500ms") as worker:
+        _, pid = start_waiting(engine, "outage")
+        postgres_server.stop("immediate")
+        eventually(lambda: "hung" in worker.err)
+        Path("outage").touch()
+        postgres_server.start()
+
+        assert serving_pid(engine) == pid
+        assert worker.end() == 0

@@ -1,4 +1,4 @@
-"""Batches over a query, as offered by `Claim.next_batch`.
+"""Backfills: jobs that work through a query in batches, with `Claim.next_batch`.
 
 An attempt reads the job's cursor and one batch in its own transaction. The new cursor is written after the outcome has
 passed the fence, so it commits with the handler's writes or not at all.
@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.claim import Claim, claim_state
 from sqlalchemy_brooq.config.fields import MAX_INTEGER
 from sqlalchemy_brooq.db.errors import LOCK_ERRORS, sqlstate
-from sqlalchemy_brooq.db.sql.batches import load_cursor, save_cursor
+from sqlalchemy_brooq.db.sql.backfills import load_cursor, save_cursor
 from sqlalchemy_brooq.db.sql.common import AnySelect, set_lock_timeout
 from sqlalchemy_brooq.db.sql.keyset import Key, Keyset, set_merge_joins
 from sqlalchemy_brooq.errors import LifecycleError, PreserveAttempt, mark_misuse

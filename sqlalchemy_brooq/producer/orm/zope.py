@@ -1,4 +1,4 @@
-"""Cooperation with the extensions of a session, such as zope.sqlalchemy."""
+"""Tells zope.sqlalchemy, and other session extensions that watch for writes, about the writes of jobs."""
 
 from __future__ import annotations
 

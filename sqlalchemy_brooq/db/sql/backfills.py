@@ -1,4 +1,4 @@
-"""Statements for the cursor of a job that works in batches, which is a row of ``brooq_step``."""
+"""Statements for the cursor of a backfill, a job that works in batches. The cursor is a row of ``brooq_step``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The time limits and the rate limit of a task.
+"""The time limits of a task.
 
 Tasks with different time limits share a topic, so these cannot be options of the handler. And unlike ours, Celery's
 soft limit is an ordinary exception, after which the task may go on.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from fractions import Fraction
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -17,13 +16,10 @@ from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import Pool, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.extension import InterruptibleThread, SocketHandle
 
 _T = TypeVar("_T")
 
-_MAX_RATE_PERIOD: Final = 10**6
-"""The longest period of a converted rate, in seconds."""
 _ABORT_DELAY: Final = 1.0
 """Seconds that a task has after its hard limit to return its database connections, before they are aborted."""
 
@@ -131,9 +127,3 @@ def _track_connection(_dbapi_connection: Any, entry: ConnectionPoolEntry, _proxy
 def _forget_connection(_dbapi_connection: Any, entry: ConnectionPoolEntry) -> None:
     if found := _checked_out.pop(entry, None):
         found[1].close()
-
-
-def rate_limit(task: Any) -> str | None:
-    """Return the ``rate_limit`` of *task* in our notation, which has no fractions."""
-    per_second = Fraction(internals.tasks_per_second(task)).limit_denominator(_MAX_RATE_PERIOD)
-    return f"{per_second.numerator}/{per_second.denominator}s" if per_second else None
