@@ -138,12 +138,23 @@ class Schedule(Base):
         options = {}
         if isinstance(topic, HasTopic):
             options = topic._tick_keywords(validate_payload(topic, payload), on_failure)  # noqa: SLF001
-        arguments = dict(locals())
-        for column, fallback in (("priority", 0), ("on_failure", None), ("headers", None)):
-            default = options.pop(column, fallback)
-            if arguments[column] is None:
-                arguments[column] = default
-        super().__init__(**{column: arguments[column] for column in ARGUMENTS if column != "paused"})
+        task_priority = options.pop("priority", 0)
+        task_headers = options.pop("headers", None)
+        task_hook = options.pop("on_failure", None)
+        super().__init__(
+            name=name,
+            topic=topic,
+            payload=payload,
+            priority=task_priority if priority is None else priority,
+            headers=task_headers if headers is None else headers,
+            on_failure=task_hook if on_failure is None else on_failure,
+            cron=cron,
+            every=every,
+            timezone=timezone,
+            missed=missed,
+            catch_up=catch_up,
+            overlap=overlap,
+        )
         if paused is None:
             set_committed_value(self, "paused", value=False)
         else:

@@ -14,8 +14,8 @@ concurrency:
 
 jobs:
   tox:
-    name: ${{ matrix.environment }}
-    runs-on: ubuntu-latest
+    name: ${{ matrix.environment }} on ${{ matrix.os || 'ubuntu-latest' }}
+    runs-on: ${{ matrix.os || 'ubuntu-latest' }}
     timeout-minutes: 45
     strategy:
       fail-fast: false
@@ -25,6 +25,13 @@ jobs:
           - { environment: extended, python: "3.11" }
           - { environment: slow, python: "3.11" }
           - { environment: "lint,types,docs", python: "3.11" }
+          - { environment: coverage, python: "3.11" }
+          # No test has run on macOS yet.
+          - { environment: py, python: "3.13", os: macos-latest }
+          # The other jobs use PostgreSQL 18, or 14 with the oldest versions.
+          - { environment: py-pg15, python: "3.12" }
+          - { environment: py-pg16, python: "3.12" }
+          - { environment: py-pg17, python: "3.13" }
           # The oldest and the newest supported versions.
           - { environment: py311-floors-pg14, python: "3.11" }
           - { environment: py314-sqlalchemy21, python: "3.14" }
@@ -44,3 +51,8 @@ jobs:
           .ci/get-promtool
       - run: python -m pip install tox
       - run: tox run -e ${{ matrix.environment }}
+      - uses: actions/upload-artifact@v4
+        if: matrix.environment == 'coverage'
+        with:
+          name: coverage
+          path: build/coverage/

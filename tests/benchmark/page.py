@@ -122,7 +122,7 @@ def _mixed_table(results: Sequence[Result]) -> Iterator[str]:
     yield format_row(["queue", "configuration", *MIXED_COLUMNS])
     yield "|---|---|" + "--:|" * len(MIXED_COLUMNS)
     specs = [spec for spec in APPLICATIONS.values() if spec.advised_workers]
-    rows = [(spec.label, "default settings", f"defaults: {spec.defaults}") for spec in specs]
+    rows = [(spec.label, "default settings", "defaults") for spec in specs]
     rows += [(spec.label, "as advised", f"advised: {spec.advice}") for spec in specs]
     for label, case, configuration in rows:
         cells = {

@@ -57,7 +57,10 @@ def test_query_plans_use_documented_indexes(engine: Engine) -> None:
     for plan in taken:
         assert plan.index in plan.text.split(), plan
         assert "Seq Scan on job" not in plan.text, plan
-        shown = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")[2].partition("\n```\n")[0]
+        earlier, _, section = page.partition(f"## {plan.purpose.capitalize()}\n\n`{plan.index}`")
+        shown = section.partition("\n```\n")[0]
+        if "The plan is the previous one" in shown:
+            shown += earlier.rpartition("\n## ")[2].rpartition("SubPlan")[0]
         assert index_conditions(shown) == index_conditions(plan.text), "python docs/plans.py prints the new plan"
 
 

@@ -27,7 +27,11 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually
 pytestmark = pytest.mark.slow
 
 
-RELEASES: Final = {"0.1.0": "972de40", "0.4.0": "e8eda290", "0.5.0": "ccd19cc2"}
+RELEASES: Final = {
+    "0.1.0": "972de40b6927779d86bb19f5a68362ed5487ee82",
+    "0.4.0": "e8eda290007d597ed203209a074671c49bfca526",
+    "0.5.0": "ccd19cc2332a3312ad28cb8d9ea113a48e09d039",
+}
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
 import contextlib, itertools, os, pathlib, signal, time
@@ -108,10 +112,12 @@ def t() -> str:
 def extract_release(version: str, directory: Path) -> None:
     archive = directory / "package.zip"
     command = ["git", "archive", "--output", str(archive), RELEASES[version], "sqlalchemy_brooq"]
-    try:
-        subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("needs a clone with the full history")
+    git = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if git.returncode:
+        pytest.fail(
+            f"cannot find version {version} in the Git history ({git.stderr.strip()}): use a full clone"
+            " (git fetch --unshallow), or correct RELEASES if the history was rewritten"
+        )
     with ZipFile(archive) as files:
         files.extractall(directory)
 
@@ -209,6 +215,24 @@ def test_no_job_is_lost_in_an_upgrade(deployment: Deployment, empty_engine: Engi
     deployment.wait_for_every_topic("new")
     deployment.stop_producers()
     deployment.check_each_job_ran_once(new)
+
+
+@pytest.mark.parametrize("deployment", ["0.5.0"], indirect=True)
+def test_previous_version_runs_beside_this_one_without_a_migration(
+    deployment: Deployment, empty_engine: Engine
+) -> None:
+    deployment.start_producer("new")
+    killed = deployment.start_worker("old")
+    new = deployment.start_worker("new")
+    eventually(lambda: count_rows(empty_engine, "round WHERE version = 'new'"))
+    deployment.wait_for_every_topic("new")
+    deployment.kill_during_a_job(killed, "old")
+
+    old = deployment.start_worker("old")
+    deployment.wait_for_every_topic("old")
+    deployment.wait_for_every_topic("new")
+    deployment.stop_producers()
+    deployment.check_each_job_ran_once(old, new)
 
 
 @pytest.mark.parametrize("deployment", ["0.1.0"], indirect=True)
