@@ -144,8 +144,9 @@ class Deployment:
     def start_producer(self, version: str) -> None:
         self._producers[version] = self._start(f"producer-{version}", version, sys.executable, "app.py")
 
-    def start_worker(self, version: str) -> RunningWorker:
-        self._workers.append(self._start(f"worker-{len(self._workers)}", version, *COMMAND, "run", "app:queue"))
+    def start_worker(self, version: str, *options: str) -> RunningWorker:
+        name = f"worker-{len(self._workers)}"
+        self._workers.append(self._start(name, version, *COMMAND, "run", "app:queue", *options))
         return self._workers[-1]
 
     def upgrade_schema(self) -> None:
@@ -222,7 +223,7 @@ def test_previous_version_runs_beside_this_one_without_a_migration(
     deployment: Deployment, empty_engine: Engine
 ) -> None:
     deployment.start_producer("new")
-    killed = deployment.start_worker("old")
+    killed = deployment.start_worker("old", "--processes=0")
     new = deployment.start_worker("new")
     eventually(lambda: count_rows(empty_engine, "round WHERE version = 'new'"))
     deployment.wait_for_every_topic("new")
