@@ -13,12 +13,10 @@ from sqlalchemy import Engine, func, select
 
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.models import HOLD, KEY
-from tests.support.commands import COMMAND, RunningWorker, http_get, render_url
+from tests.support.commands import COMMAND, RunningWorker, command_after, http_get, render_url
 from tests.support.queues import add_jobs
 from tests.support.supervisors import all_exited
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
-
-pytestmark = pytest.mark.extended
 
 APPLICATION: Final = """
 import atexit, os, pathlib, re, threading, time
@@ -103,6 +101,7 @@ def now(engine: Engine) -> datetime:
         return connection.execute(select(func.clock_timestamp())).scalar_one()  # type: ignore[no-any-return]
 
 
+@pytest.mark.extended
 def test_slow_handlers_in_all_slots_finish(tmp_path: Path, engine: Engine) -> None:
     ids = add_jobs(engine, Job("slow"), Job("slow"))
     with start(tmp_path, engine, "shop:queue", "--listen", "127.0.0.1:0", QUEUE_WATCHDOG_GRACE="100ms") as worker:
@@ -122,6 +121,30 @@ def assert_released(engine: Engine, before: Any) -> None:
     assert row["available_at"] == before["available_at"]
 
 
+SHORT_EXIT: Final = """
+from sqlalchemy_brooq.worker import worker
+from sqlalchemy_brooq.worker.services import autostop
+worker.INTERRUPT_TIMEOUT, autostop.CLEANUP_TIMEOUT = 0.01, 0.5
+"""
+
+
+def test_abandoned_job_is_released_between_the_cleanup_and_the_exit(tmp_path: Path, engine: Engine) -> None:
+    (job_id,) = add_jobs(engine, Job("report"))
+    before = job_row(engine, job_id)
+    command = (*command_after(SHORT_EXIT), "run", "shop:queue", "--processes", "0")
+    with start(tmp_path, engine, command=command, HANG="atexit") as worker:
+        eventually(lambda: "started" in worker.out)
+        stopped_at = now(engine)
+        worker.process.terminate()
+        eventually(lambda: "cleaning up atexit" in worker.out)
+        (tmp_path / "report").touch()  # the handler returns, but too late
+        assert worker.process.wait(WAIT_TIMEOUT) == 1
+
+    assert_released(engine, before)
+    assert job_row(engine, job_id)["updated_at"] - stopped_at >= timedelta(seconds=0.5)
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "hang"),
     [
@@ -146,6 +169,7 @@ def test_abandoned_job_keeps_its_place(tmp_path: Path, engine: Engine, command: 
     assert worker.out.count("cleaning up atexit") == 1
 
 
+@pytest.mark.extended
 def test_abandoned_jobs_keep_their_limits_until_the_cleanup_ends(tmp_path: Path, engine: Engine) -> None:
     ids = add_jobs(engine, Job("exclusive"), Job("keyed", concurrency_key="a"), Job("ordered", concurrency_key="a"))
     rows = [job_row(engine, job_id) for job_id in ids]
@@ -168,6 +192,7 @@ def test_abandoned_jobs_keep_their_limits_until_the_cleanup_ends(tmp_path: Path,
     assert "Error: 3 handlers did not stop" in worker.err
 
 
+@pytest.mark.extended
 def test_failure_of_a_stuck_handler_is_written_although_the_cleanup_hangs(tmp_path: Path, engine: Engine) -> None:
     (job_id,) = add_jobs(engine, Job("overrun"))
     with start(tmp_path, engine, "shop:queue", HANG="lifespan") as worker:
@@ -178,6 +203,7 @@ def test_failure_of_a_stuck_handler_is_written_although_the_cleanup_hangs(tmp_pa
     assert "max_execution_timeout" in job_row(engine, job_id)["last_error"]
 
 
+@pytest.mark.extended
 def test_process_ends_while_an_exit_function_holds_the_gil(tmp_path: Path, engine: Engine) -> None:
     add_jobs(engine, Job("report"))
     with start(tmp_path, engine, "shop:queue", HANG="GIL") as worker:
@@ -185,6 +211,7 @@ def test_process_ends_while_an_exit_function_holds_the_gil(tmp_path: Path, engin
         assert worker.end(timeout=WAIT_TIMEOUT) == 1
 
 
+@pytest.mark.extended
 def test_process_ends_while_its_job_cannot_be_released(tmp_path: Path, engine: Engine) -> None:
     add_jobs(engine, Job("report"))
     with start(tmp_path, engine, "shop:queue") as worker, engine.connect() as connection:
@@ -193,6 +220,7 @@ def test_process_ends_while_its_job_cannot_be_released(tmp_path: Path, engine: E
         assert worker.end(timeout=WAIT_TIMEOUT) == 1
 
 
+@pytest.mark.extended
 def test_subprocess_does_not_outlive_a_killed_supervisor(tmp_path: Path, engine: Engine) -> None:
     add_jobs(engine, Job("convert"))
     with start(tmp_path, engine, "shop:queue", "--processes", "1") as supervisor:
@@ -203,6 +231,7 @@ def test_subprocess_does_not_outlive_a_killed_supervisor(tmp_path: Path, engine:
         eventually(lambda: all_exited(pid))
 
 
+@pytest.mark.extended
 def test_release_waits_for_the_other_queues(tmp_path: Path, engine: Engine) -> None:
     abandoned, finished = add_jobs(engine, Job("report"), Job("export"))
     with start(tmp_path, engine, "shop:queue", "shop:patient") as worker:
@@ -216,6 +245,7 @@ def test_release_waits_for_the_other_queues(tmp_path: Path, engine: Engine) -> N
     assert [job_row(engine, job_id)["state"] for job_id in (abandoned, finished)] == ["pending", "done"]
 
 
+@pytest.mark.extended
 def test_hung_handler_still_uses_its_attempt(tmp_path: Path, engine: Engine) -> None:
     (job_id,) = add_jobs(engine, Job("slow"))
     with start(tmp_path, engine, "shop:queue", QUEUE_WATCHDOG_GRACE="100ms", QUEUE_BACKOFF_BASE="1ms") as worker:

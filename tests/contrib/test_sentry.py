@@ -24,21 +24,30 @@ from tests.support.processes import ROOT
 from tests.support.queues import add_jobs, all_settled, fast_config
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
+FAILURES = {
+    "user": "KeyError",
+    "psycopg": "DataError",
+    "timezone": "DataError",
+    "psycopg2": "RuntimeError",
+    "asyncpg": "LookupError",
+    "commit": "IntegrityError",
+    "timeout": "AttemptTimeout",
+    "middleware": "OSError",
+    "step": "ZeroDivisionError",  # once for the retry, and once for the final failure
+}
 
-@pytest.mark.parametrize("log_level", [logging.ERROR, pytest.param(logging.CRITICAL, marks=pytest.mark.extended)])
-def test_one_redacted_event_per_failure(engine: Engine, log_level: int) -> None:
+
+@pytest.mark.parametrize(
+    ("log_level", "topics"),
+    [
+        pytest.param(logging.ERROR, ["user", "commit"], id="common"),
+        pytest.param(logging.ERROR, list(FAILURES), marks=pytest.mark.extended, id="all"),
+        pytest.param(logging.CRITICAL, list(FAILURES), marks=pytest.mark.extended, id="without log events"),
+    ],
+)
+def test_one_redacted_event_per_failure(engine: Engine, log_level: int, topics: list[str]) -> None:
     secret = uuid4().hex
-    failures = {
-        "user": "KeyError",
-        "psycopg": "DataError",
-        "timezone": "DataError",
-        "psycopg2": "RuntimeError",
-        "asyncpg": "LookupError",
-        "commit": "IntegrityError",
-        "timeout": "AttemptTimeout",
-        "middleware": "OSError",
-        "step": "ZeroDivisionError",  # once for the retry, and once for the final failure
-    }
+    failures = {topic: FAILURES[topic] for topic in topics}
     jobs = [Job(topic, secret) for topic in [*failures, "quiet"]]
     add_jobs(engine, *jobs)
     command = [sys.executable, "-m", __name__, render_url(engine.url), str(log_level)]

@@ -196,7 +196,10 @@ def test_ignored_timing_of_schedule_is_rejected(engine: Engine, session: Session
         session.flush()
 
 
-@pytest.mark.parametrize("how", ["add", "merge", "declare"])
+@pytest.mark.parametrize(
+    "how",
+    ["add", pytest.param("merge", marks=pytest.mark.extended), pytest.param("declare", marks=pytest.mark.extended)],
+)
 def test_schedule_uses_the_defaults_of_its_task(engine: Engine, session: Session, how: str) -> None:
     queue = brooq.Queue(engine)
 

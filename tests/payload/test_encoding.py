@@ -14,6 +14,7 @@ from uuid import UUID
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
+from pydantic import BaseModel
 from sqlalchemy import Connection, Engine, cast, literal, select
 from sqlalchemy.dialects.postgresql import JSONB
 from sqlalchemy.exc import DBAPIError
@@ -62,6 +63,16 @@ def test_default_payload_is_empty_object() -> None:
 
 class Rate(Enum):
     REDUCED = Decimal("0.07")
+
+
+def test_payload_omits_only_unset_fields_that_are_none() -> None:
+    """The handler may read the JSON without the model."""
+
+    class Export(BaseModel):
+        kind: str = "csv"
+        note: str | None = None
+
+    assert Job("t", Export()).payload == {"kind": "csv"}
 
 
 @pytest.mark.parametrize(

@@ -189,6 +189,11 @@ ERRORS: dict[str, tuple[Any, Any, str]] = {
 }
 
 
+def test_error_quotes_no_part_of_the_value() -> None:
+    with pytest.raises(PayloadMismatch, match=r"^payload: Input should be a valid UUID$"):
+        make_loader(UUID)(SECRET)  # pydantic goes on to name the first invalid character
+
+
 @pytest.mark.parametrize(("annotation", "value", "message"), ERRORS.values(), ids=ERRORS)
 def test_error_names_field_without_value(annotation: Any, value: Any, message: str) -> None:
     with pytest.raises(PayloadMismatch) as excinfo:

@@ -31,7 +31,7 @@ def count_lock_waits(engine: Engine) -> Any:
     "kind",
     [
         "session",
-        pytest.param("connection", marks=pytest.mark.extended),
+        "connection",
         pytest.param("joined", marks=pytest.mark.extended),
         pytest.param("autocommit", marks=pytest.mark.extended),
         pytest.param("host", marks=pytest.mark.extended),
@@ -83,7 +83,7 @@ def add_with_referenced_job(session: Session, job: Job) -> None:
         pytest.param(
             "debounce_key", lambda session, job: session.add(Job("child", depends_on=[job])), marks=pytest.mark.extended
         ),
-        pytest.param("unique_key", add_in_listener, marks=pytest.mark.extended),
+        ("unique_key", add_in_listener),
         pytest.param("idempotency_key", add_then_enqueue_another, marks=pytest.mark.extended),
         pytest.param("debounce_key", add_with_referenced_job, marks=pytest.mark.extended),
     ],

@@ -147,8 +147,8 @@ def test_replay_rejects_unfinished_job(engine: Engine, session: Session, state: 
     session.execute(text("SELECT 1"))
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-@pytest.mark.parametrize("in_bulk", [False, True])
+@pytest.mark.parametrize("is_deleted", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("in_bulk", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_cancel_follows_replays(engine: Engine, in_bulk: bool, is_deleted: bool) -> None:
     (original,) = (latest,) = add_jobs(engine, Job("t"))
     with engine.begin() as connection:
@@ -170,12 +170,19 @@ def test_cancel_follows_replays(engine: Engine, in_bulk: bool, is_deleted: bool)
     ("change", "restart", "is_kept"),
     [
         ("state = 'canceled'", False, True),
-        ("state = 'canceled'", True, True),
-        ("state = 'canceled', claimed_at = now()", False, True),
-        ("state = 'canceled', claimed_at = now()", True, False),
-        ("""state = 'canceled', claimed_at = now(), receiving = '["approval"]'""", False, False),
-        ("state = 'canceled', waits_for = id, available_at = '9999-01-01'", False, False),
-        ("state = 'dead'", False, False),
+        pytest.param("state = 'canceled'", True, True, marks=pytest.mark.extended),
+        pytest.param("state = 'canceled', claimed_at = now()", False, True, marks=pytest.mark.extended),
+        pytest.param("state = 'canceled', claimed_at = now()", True, False, marks=pytest.mark.extended),
+        pytest.param(
+            """state = 'canceled', claimed_at = now(), receiving = '["approval"]'""",
+            False,
+            False,
+            marks=pytest.mark.extended,
+        ),
+        pytest.param(
+            "state = 'canceled', waits_for = id, available_at = '9999-01-01'", False, False, marks=pytest.mark.extended
+        ),
+        pytest.param("state = 'dead'", False, False, marks=pytest.mark.extended),
     ],
 )
 def test_replay_keeps_a_time_in_the_future(engine: Engine, change: str, restart: bool, is_kept: bool) -> None:

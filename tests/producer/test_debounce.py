@@ -32,7 +32,7 @@ def payloads(session: Session) -> list[Any]:
     return list(session.scalars(select(Job.payload).order_by(Job.id)))
 
 
-@pytest.mark.parametrize("enqueue", [via_add, brooq.enqueue])
+@pytest.mark.parametrize("enqueue", [via_add, pytest.param(brooq.enqueue, marks=pytest.mark.extended)])
 def test_enqueue_updates_waiting_job(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
     first = commit(engine, debounced_job(1, delay="1m", expires="1h", headers={"a": "1"}))
 
@@ -47,7 +47,7 @@ def test_enqueue_updates_waiting_job(engine: Engine, session: Session, enqueue: 
     assert job.expires_at == job.updated_at + timedelta(hours=2)
 
 
-@pytest.mark.parametrize(("max_delay", "minutes"), [(None, 10), ("3m", 3)])
+@pytest.mark.parametrize(("max_delay", "minutes"), [pytest.param(None, 10, marks=pytest.mark.extended), ("3m", 3)])
 def test_max_delay_counts_from_first_enqueue(engine: Engine, max_delay: str | None, minutes: int) -> None:
     commit(engine, debounced_job(delay="1m", max_delay=max_delay))
     run_sql(engine, "UPDATE job SET created_at = created_at - interval '570 seconds'")
@@ -161,8 +161,9 @@ def test_update_of_due_job_notifies(engine: Engine) -> None:
         assert notifications() == ["due"]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(("enqueue", "exists"), [(via_add, False), (brooq.enqueue, True)])
+@pytest.mark.parametrize(
+    ("enqueue", "exists"), [(via_add, False), pytest.param(brooq.enqueue, True, marks=pytest.mark.extended)]
+)
 def test_different_debounce_keys_serialize(engine: Engine, enqueue: EntryPoint, exists: bool) -> None:
     if exists:
         add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "abcd"))
@@ -224,17 +225,16 @@ def enqueue_behind_another_producer(engine: Engine, **options: Any) -> None:
         second.result()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "options"),
     [
         ("starved", {"delay": "1s", "max_delay": "1m"}),
-        ("starved", {"delay": "1s"}),
-        ("starved", {}),
-        ("not overdue", {"delay": "1s", "max_delay": "1m"}),
-        ("not overdue", {}),
+        pytest.param("starved", {"delay": "1s"}, marks=pytest.mark.extended),
+        pytest.param("starved", {}, marks=pytest.mark.extended),
+        pytest.param("not overdue", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
+        pytest.param("not overdue", {}, marks=pytest.mark.extended),
         ("not locked", {"delay": "1s"}),
-        ("paused", {"delay": "1s", "max_delay": "1m"}),
+        pytest.param("paused", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
     ],
 )
 def test_only_starved_job_gives_up_its_key(engine: Engine, session: Session, options: Any, case: str) -> None:

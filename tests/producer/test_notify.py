@@ -284,9 +284,13 @@ def record_notifying(engine: Engine) -> Iterator[list[bool]]:
     yield has_written
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
-    ("kind", "enqueue"), [("session", via_add), ("savepoint", via_enqueue_many), ("host", brooq.enqueue)]
+    ("kind", "enqueue"),
+    [
+        ("session", via_add),
+        pytest.param("savepoint", via_enqueue_many, marks=pytest.mark.extended),
+        pytest.param("host", brooq.enqueue, marks=pytest.mark.extended),
+    ],
 )
 def test_session_notifies_after_commit(engine: Engine, kind: str, enqueue: EntryPoint) -> None:
     with record_notifying(engine) as has_written, open_transaction(kind, engine) as session:

@@ -51,7 +51,7 @@ ROLES: Final[dict[str, tuple[Action, list[str]]]] = {
 @pytest.mark.parametrize(
     ("action", "privileges"),
     [
-        pytest.param(*role, id=name, marks=pytest.mark.extended if name in {"cancel", "depend", "replay"} else ())
+        pytest.param(*role, id=name, marks=() if name == "enqueue" else pytest.mark.extended)
         for name, role in ROLES.items()
     ],
 )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import random
-import threading
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -16,9 +15,9 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Enqueued, Job
 from tests.support.databases import has_lock_waiter
 from tests.support.entry_points import via_add, via_enqueue_many
-from tests.support.producer_app import enqueue_and_commit, keyed_job
+from tests.support.producer_app import Order, enqueue_and_commit, keyed_job, listen_once
 from tests.support.recording import committed_jobs
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.waiting import eventually
 
 
 def start_race(
@@ -87,27 +86,58 @@ def test_cancel_waits_for_uncommitted_outcome(engine: Engine, session: Session, 
     assert [row.state for row in committed_jobs(engine)] == ["done"]
 
 
-@pytest.mark.extended
-def test_bulk_inserts_with_shared_keys_do_not_deadlock(engine: Engine, pool: ThreadPoolExecutor) -> None:
-    barrier = threading.Barrier(2)
+def add_with_other_changes(session: Session, jobs: list[Job]) -> None:
+    session.add_all([Order(), *jobs])
 
-    def enqueue(seed: int) -> list[Enqueued]:
-        keys = [str(n) for n in range(3_000)]
-        random.Random(seed).shuffle(keys)
-        barrier.wait(WAIT_TIMEOUT)
-        with Session(engine) as session, session.begin():
-            if seed % 2:
-                return brooq.enqueue_many(session, map(keyed_job, keys))
-            session.add_all(map(keyed_job, keys))
-            return []
 
-    for turn in range(3):
-        calls = [pool.submit(enqueue, 2 * turn + n) for n in range(2)]
-        for call in calls:
-            call.result()
-        assert len(committed_jobs(engine)) == 3_000
-        with engine.begin() as connection:
-            connection.execute(text("DELETE FROM job"))
+def enqueue_as_parents(session: Session, jobs: list[Job]) -> None:
+    brooq.enqueue(session, Job("child", depends_on=jobs))
+
+
+def enqueue_in_several_statements(session: Session, jobs: list[Job]) -> None:
+    for job in jobs:
+        job.payload = "x" * 2**20
+    brooq.enqueue_many(session, jobs)
+
+
+def enqueue_after_commit(session: Session, jobs: list[Job]) -> None:
+    listen_once(session, "after_commit", lambda: brooq.enqueue_many(session, jobs))
+
+
+@pytest.mark.parametrize(
+    ("key", "insert"),
+    [
+        ("idempotency_key", Session.add_all),
+        ("debounce_key", brooq.enqueue_many),
+        pytest.param("unique_key", brooq.enqueue_many, marks=pytest.mark.extended),
+        pytest.param("unique_key", add_with_other_changes, marks=pytest.mark.extended),
+        pytest.param("idempotency_key", enqueue_as_parents, marks=pytest.mark.extended),
+        pytest.param("idempotency_key", enqueue_in_several_statements, marks=pytest.mark.extended),
+        pytest.param("idempotency_key", enqueue_after_commit, marks=pytest.mark.extended),
+    ],
+)
+def test_bulk_inserts_with_shared_keys_do_not_deadlock(
+    shop: Engine, session: Session, pool: ThreadPoolExecutor, key: str, insert: Callable[[Session, list[Job]], object]
+) -> None:
+    """While the bulk insert waits for its smallest key, it must not hold the others."""
+
+    def job(value: str) -> Job:
+        options: dict[str, Any] = {key: value}
+        return Job("t", **options)
+
+    def insert_unsorted() -> None:
+        with Session(shop) as other, other.begin():
+            insert(other, [job("b"), job("a"), job("c")])
+
+    brooq.enqueue(session, job("a"))
+    bulk = pool.submit(insert_unsorted)
+    eventually(lambda: has_lock_waiter(shop))
+    created = [brooq.enqueue(session, job(value)).created for value in "bc"]
+    session.commit()
+    bulk.result()
+
+    assert created == [True, True]
+    assert [row.topic for row in committed_jobs(shop)].count("t") == 3
 
 
 @pytest.mark.extended

@@ -16,7 +16,7 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, Schedule
 from sqlalchemy_brooq.extension import Producer
 from tests.support.commands import render_url
-from tests.support.entry_points import SESSION_ENTRY_POINTS, EntryPoint
+from tests.support.entry_points import ENTRY_POINTS, EntryPoint, via_add
 from tests.support.processes import ROOT
 from tests.support.producer_app import listen_once
 from tests.support.queues import all_settled, count_rows
@@ -46,7 +46,9 @@ def topics(shards: dict[str, Engine]) -> list[set[str]]:
     return [{job.topic for job in committed_jobs(shard)} for shard in shards.values()]
 
 
-@pytest.mark.parametrize("entry_point", SESSION_ENTRY_POINTS)
+@pytest.mark.parametrize(
+    "entry_point", [via_add, *(pytest.param(each, marks=pytest.mark.extended) for each in ENTRY_POINTS)]
+)
 def test_workflow_stays_on_one_shard(shards: dict[str, Engine], sharded: Session, entry_point: EntryPoint) -> None:
     entry_point(sharded, Job("us.child", depends_on=[stored := Job("us.parent")], on_failure="us.hook"))
     for job in (
@@ -106,7 +108,7 @@ def test_parent_is_checked_after_commit(
     assert topics(shards) == [set(), set()]
 
 
-@pytest.mark.parametrize("kind", ["database", pytest.param("schema", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("kind", ["database", "schema"])
 def test_parent_of_another_engine_is_not_copied(shards: dict[str, Engine], session: Session, kind: str) -> None:
     added, enqueued, *copied = (Job("parent") for _ in range(200))
     with Session(shards["us"] if kind == "database" else create_tenant(shards["eu"])) as other:

@@ -42,7 +42,7 @@ def via_merge(session: Session, job: Job) -> Enqueued:
     "enqueue",
     [
         via_add,
-        brooq.enqueue,
+        pytest.param(brooq.enqueue, marks=pytest.mark.extended),
         pytest.param(via_enqueue_many, marks=pytest.mark.extended),
         pytest.param(via_merge, marks=pytest.mark.extended),
     ],
@@ -175,7 +175,6 @@ def interleaved(
     event.remove(session.connection(), "before_cursor_execute", call)
 
 
-@pytest.mark.extended
 def test_kinds_of_keys_are_locked_in_one_order(engine: Engine, session: Session) -> None:
     def enqueue_both() -> None:
         add_jobs(engine, unique_job(), Job("t", idempotency_key="k"))
@@ -203,7 +202,6 @@ def test_duplicate_can_be_enqueued_again_after_rollback(engine: Engine, session:
     assert [job.payload for job in committed_jobs(engine)] == ["first", "second"]
 
 
-@pytest.mark.extended
 def test_insert_is_retried_if_the_job_ends(engine: Engine, session: Session) -> None:
     add_jobs(engine, unique_job())
 
@@ -211,7 +209,6 @@ def test_insert_is_retried_if_the_job_ends(engine: Engine, session: Session) -> 
         assert via_add(session, unique_job()).created
 
 
-@pytest.mark.extended
 def test_producer_that_loses_every_race_gets_a_result(engine: Engine, session: Session) -> None:
     rivals: list[UUID] = []
 
@@ -219,7 +216,6 @@ def test_producer_that_loses_every_race_gets_a_result(engine: Engine, session: S
         assert via_add(session, unique_job()) == (rivals[-1], False)
 
 
-@pytest.mark.extended
 def test_batch_does_not_return_to_an_earlier_key(engine: Engine, session: Session) -> None:
     """Another batch, which has taken the key "a" meanwhile, could be waiting for "b"."""
     (job_id,) = add_jobs(engine, unique_job(key="a"))

@@ -101,6 +101,14 @@ def test_argument_that_would_change_is_rejected(annotation: Any, value: Any) -> 
     assert PRIVATE not in "".join(traceback.format_exception(caught.value))
 
 
+def test_model_without_equality_is_accepted() -> None:
+    @dataclass(eq=False)
+    class Note:
+        title: str
+
+    assert task_for(Note, brooq.Queue()).job(Note("a")).payload == {"value": {"title": "a"}}
+
+
 def test_error_names_the_field() -> None:
     with pytest.raises(brooq.PayloadError, match=r"argument 'value' would not arrive unchanged at \[0\]\.dry_run"):
         task_for(list[ReadAlias], brooq.Queue()).job([CHANGING_MODELS["validation alias"]])

@@ -39,9 +39,6 @@ from tests.support.task_values import (
     task_for,
 )
 
-pytestmark = pytest.mark.extended
-
-
 T = TypeVar("T")
 REPEATED_HOUR = datetime(2030, 10, 27, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1)
 
@@ -125,6 +122,7 @@ def deliver(engine: Engine, session: Session) -> Deliveries:
     return Deliveries(engine, session)
 
 
+@pytest.mark.extended
 def test_unset_fields_stay_unset(deliver: Deliveries) -> None:
     patch = Patch(name="Ada", address=Address(city=None))
     cases: list[tuple[Any, Any, Callable[[Any], Patch]]] = [
@@ -163,6 +161,7 @@ def test_unset_fields_are_stored_if_the_worker_needs_them(deliver: Deliveries) -
     assert deliver.to_task(Placed | Canceled, Canceled(order=1)) == Canceled(order=1)
 
 
+@pytest.mark.extended
 def test_values_arrive_equal(deliver: Deliveries) -> None:
     for annotation, value in [
         (ChoiceAlias, ChoiceAlias(dry_run=True)),
@@ -190,6 +189,7 @@ def test_values_arrive_equal(deliver: Deliveries) -> None:
     assert vars(deliver.to_task(Line, Line(2))) == vars(deliver.to_handler(Line, Line(2))) == vars(Line(2))
 
 
+@pytest.mark.extended
 def test_annotation_decides(deliver: Deliveries) -> None:
     for annotation, value, expected in [
         (Placed, Canceled(order=1), Placed(order=1)),
@@ -209,6 +209,7 @@ def test_annotation_decides(deliver: Deliveries) -> None:
     assert deliver.to_task(Event, {"note": "a"}).note == "a"
 
 
+@pytest.mark.extended
 def test_large_float_survives_any_serializer(database_url: URL) -> None:
     engine = create_engine(
         database_url, poolclass=NullPool, json_serializer=lambda value: json.dumps(value).replace("e+", "E")

@@ -97,6 +97,12 @@ def project(tmp_path: Path, installed: Path) -> Project:
     return Project(tmp_path, installed)
 
 
+def test_plugins_do_not_import_the_package() -> None:
+    script = "import sys, alembic_brooq, pytest_brooq; assert 'sqlalchemy_brooq' not in sys.modules"
+
+    subprocess.run([sys.executable, "-c", script], check=True, timeout=WAIT_TIMEOUT)
+
+
 @pytest.mark.extended
 def test_project_without_queue(project: Project) -> None:
     project.write(test_a=UNRELATED_TESTS, test_b="def test_needs_queue(brooq_session): ...")

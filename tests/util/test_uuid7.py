@@ -17,9 +17,6 @@ from hypothesis import strategies as st
 from sqlalchemy_brooq.util import uuid7
 from sqlalchemy_brooq.util.uuid7 import UUID7Generator, new_id
 
-pytestmark = pytest.mark.extended
-
-
 MILLISECOND = 1_000_000
 clocks = st.lists(st.integers(0, 2**47 * MILLISECOND), min_size=1, max_size=50)
 
@@ -39,11 +36,13 @@ def test_ids_increase_with_any_clock(clock: list[int]) -> None:
     assert all(earlier < later for earlier, later in pairwise(ids_at(clock)))
 
 
+@pytest.mark.extended
 @given(clocks)
 def test_version_and_variant(clock: list[int]) -> None:
     assert all((value.version, value.variant) == (7, RFC_4122) for value in ids_at(clock))
 
 
+@pytest.mark.extended
 def test_full_counter_moves_on_to_next_millisecond() -> None:
     generator = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
     first = generator.generate()
@@ -55,6 +54,7 @@ def test_full_counter_moves_on_to_next_millisecond() -> None:
     assert ids == sorted(set(ids))
 
 
+@pytest.mark.extended
 def test_copied_generator_does_not_repeat_ids() -> None:
     """Servers such as uWSGI fork without telling Python."""
     parent = UUID7Generator(clock_ns=lambda: 5 * MILLISECOND)
@@ -64,6 +64,7 @@ def test_copied_generator_does_not_repeat_ids() -> None:
     assert len({generator.generate() for generator in (parent, child) for _ in range(10)}) == 20
 
 
+@pytest.mark.extended
 def test_generator_is_reentrant() -> None:
     """Since Python 3.14, a signal handler can run right after the lock was acquired."""
     generator = UUID7Generator()
@@ -74,6 +75,7 @@ def test_generator_is_reentrant() -> None:
         assert generator.generate().version == 7
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
 def test_ids_are_unique_across_forks() -> None:
     new_id()

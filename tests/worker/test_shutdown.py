@@ -72,6 +72,19 @@ def test_handler_that_outlives_its_attempt_is_reported(
     assert reports == [report]
 
 
+def test_stop_leaves_the_job_of_an_abandoned_handler_to_its_lease(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(worker, "INTERRUPT_TIMEOUT", 0.05)
+    handler, queue = BlockingHandler(interruptible=False), make_queue(engine, shutdown_grace=0)
+    job_id = handler.run(engine, queue)
+
+    queue.stop()
+
+    handler.release.set()
+    assert job_row(engine, job_id)["state"] == "processing"
+
+
 @pytest.mark.extended
 def test_abandoned_handler_keeps_lease_and_is_logged(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
@@ -284,7 +297,6 @@ def test_stop_from_handler_raises(engine: Engine, make_queue: MakeQueue) -> None
     assert job_row(engine, job_id)["last_error"].startswith("LifecycleError: stop() in a handler")
 
 
-@pytest.mark.extended
 def test_interrupted_handler_that_returns_succeeds(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     started = threading.Event()

@@ -25,8 +25,6 @@ from tests.support.graphs import end, resolve
 from tests.support.queues import MakeQueue, add_jobs, count_rows, transactions_on
 from tests.support.waiting import eventually, job_row
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
@@ -52,6 +50,7 @@ def run(engine: Engine, queue: brooq.Queue) -> list[str]:
         return [record.outcome for record in drain(session, queue)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["cancel", "timeout"])
 def test_wait_starts_again(session: Session, queue: brooq.Queue, cause: str) -> None:
     run_job(session, queue, job := Job("receiver", "3h"))
@@ -67,6 +66,7 @@ def test_wait_starts_again(session: Session, queue: brooq.Queue, cause: str) -> 
     assert copy.result == 1
 
 
+@pytest.mark.extended
 def test_send_finds_the_latest_copy_after_retention(engine: Engine, queue: brooq.Queue) -> None:
     (first,) = add_jobs(engine, Job("receiver", "1h"))
     last = cancel_and_replay(engine, cancel_and_replay(engine, cancel_and_replay(engine, first)))
@@ -76,7 +76,7 @@ def test_send_finds_the_latest_copy_after_retention(engine: Engine, queue: brooq
     assert (run(engine, queue), job_row(engine, last)["result"]) == (["done"], 1)
 
 
-@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("restart", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_message_commits_after_two_replays(engine: Engine, session: Session, queue: brooq.Queue, restart: bool) -> None:
     (first,) = add_jobs(engine, Job("receiver", "1h"))
     assert brooq.send(session, first, "m", 1)
@@ -102,6 +102,7 @@ def test_message_is_resolved_while_the_replay_is_open(engine: Engine, session: S
     assert (run(engine, queue), job_row(engine, copy)["result"]) == (["done"], 1)
 
 
+@pytest.mark.extended
 def test_resolver_does_not_wait_for_the_message_of_a_copy(engine: Engine, session: Session) -> None:
     """Two resolvers that each had the message of the other's copy would deadlock."""
     (first,) = add_jobs(engine, Job("receiver"))
@@ -119,6 +120,7 @@ def test_resolver_does_not_wait_for_the_message_of_a_copy(engine: Engine, sessio
     assert session.scalar(text("SELECT bool_and(resolved) FROM brooq_message"))
 
 
+@pytest.mark.extended
 def test_message_sent_during_the_replay_outlasts_the_original(
     engine: Engine, session: Session, queue: brooq.Queue
 ) -> None:
@@ -141,7 +143,7 @@ def test_message_sent_during_the_replay_outlasts_the_original(
     assert session.get_one(Job, copy).result == 1
 
 
-@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize("commits", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_open_sender_postpones_the_timeout_of_the_copy(
     engine: Engine, session: Session, queue: brooq.Queue, commits: bool
 ) -> None:
@@ -172,6 +174,7 @@ def test_first_of_two_senders_wins_across_a_replay(engine: Engine, session: Sess
     assert (run(engine, queue), job_row(engine, copy)["result"]) == (["done"], 1)
 
 
+@pytest.mark.extended
 def test_restart_spares_the_descendants(engine: Engine, queue: brooq.Queue) -> None:
     queue.register("parent", lambda _: None)
     (parent,) = add_jobs(engine, Job("parent"))
@@ -184,6 +187,7 @@ def test_restart_spares_the_descendants(engine: Engine, queue: brooq.Queue) -> N
     assert run(engine, queue) == ["done", "done"]
 
 
+@pytest.mark.extended
 def test_replay_keeps_its_unique_key(engine: Engine, session: Session) -> None:
     dead = []
     for _ in range(3):
@@ -200,6 +204,7 @@ def test_replay_keeps_its_unique_key(engine: Engine, session: Session) -> None:
     assert brooq.replay(session, dead[1]).created
 
 
+@pytest.mark.extended
 def test_copy_with_two_keys_can_be_merged(engine: Engine, session: Session) -> None:
     (job_id,) = add_jobs(engine, Job("t", unique_key="k"))
     with Session(engine) as other:
@@ -207,6 +212,7 @@ def test_copy_with_two_keys_can_be_merged(engine: Engine, session: Session) -> N
     assert session.merge(copy).unique_key == "k"
 
 
+@pytest.mark.extended
 def test_fake_claim_has_an_original_id() -> None:
     with fake_claim() as claim, fake_claim(original_id=UUID(int=1)) as copy:
         assert (claim.original_id, copy.original_id) == (claim.id, UUID(int=1))

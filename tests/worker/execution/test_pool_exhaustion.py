@@ -12,13 +12,13 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.worker.services import watchdog
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.sync_async import MakeHarness
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = pytest.mark.extended
 
-
+@pytest.mark.extended
 def test_job_waiting_for_a_connection_is_requeued_at_shutdown(engine: Engine, make_queue: MakeQueue) -> None:
     application = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=WAIT_TIMEOUT)
     queue = make_queue(application, shutdown_grace="1s")
@@ -45,12 +45,17 @@ def test_job_waiting_for_a_connection_is_requeued_at_shutdown(engine: Engine, ma
 
 @pytest.mark.parametrize(
     ("make_harness", "pool_timeout", "error"),
-    [("sync", 0.1, "TimeoutError: QueuePool"), ("sync", 600, "AttemptTimeout: "), ("async", 600, "AttemptTimeout: ")],
+    [
+        ("sync", 0.1, "TimeoutError: QueuePool"),
+        ("sync", 600, "AttemptTimeout: "),
+        pytest.param("async", 600, "AttemptTimeout: ", marks=pytest.mark.extended),
+    ],
     indirect=["make_harness"],
 )
 def test_job_that_gets_no_connection_keeps_its_attempt(
-    make_harness: MakeHarness, pool_timeout: float, error: str
+    make_harness: MakeHarness, monkeypatch: pytest.MonkeyPatch, pool_timeout: float, error: str
 ) -> None:
+    monkeypatch.setattr(watchdog, "CONNECT_TIMEOUT", 0)
     pool = {"pool_size": 1, "max_overflow": 0, "pool_timeout": pool_timeout}
     harness = make_harness(engine_options=pool, workers=2, max_attempts=1)
     holds_pool, may_continue = threading.Event(), threading.Event()
@@ -76,6 +81,7 @@ def test_job_that_gets_no_connection_keeps_its_attempt(
     assert runs == [1]
 
 
+@pytest.mark.extended
 def test_job_keeps_its_attempt_if_the_driver_s_error_is_not_wrapped(engine: Engine, make_queue: MakeQueue) -> None:
     """SQLAlchemy 2.0 does not wrap the errors that asyncpg raises while connecting."""
     application = create_async_engine(engine.url.set(drivername="postgresql+asyncpg"), poolclass=NullPool)

@@ -24,14 +24,13 @@ from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_stat
 from tests.support.sync_async import MakeHarness, only_sync
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = pytest.mark.extended
-
 
 @pytest.fixture
 def queue(engine: Engine, make_queue: MakeQueue) -> brooq.Queue:
     return make_queue(engine)
 
 
+@pytest.mark.extended
 def test_misuse_is_not_retried(session: Session, queue: brooq.Queue) -> None:
     @queue.task
     def greet(name: str) -> None: ...
@@ -73,6 +72,7 @@ def test_misuse_is_not_retried(session: Session, queue: brooq.Queue) -> None:
     assert all("step 'a'" in str(record.error) for record in records[:2])
 
 
+@pytest.mark.extended
 def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Queue) -> None:
     @queue.task(transactional=True)
     def rolls_back(session: Session) -> None:
@@ -98,6 +98,7 @@ def test_misuse_that_may_not_recur_is_retried(session: Session, queue: brooq.Que
     assert [run_job(session, queue, job).outcome for job in jobs] == ["failed"] * 3
 
 
+@pytest.mark.extended
 def test_step_that_is_called_again_after_an_error_is_retried(session: Session, queue: brooq.Queue) -> None:
     def fetch() -> None:
         raise ConnectionError
@@ -111,6 +112,7 @@ def test_step_that_is_called_again_after_an_error_is_retried(session: Session, q
     assert run_job(session, queue, download.job()).outcome == "failed"
 
 
+@pytest.mark.extended
 def test_write_after_a_failed_flush_is_retried(engine: Engine, queue: brooq.Queue) -> None:
     class Base(DeclarativeBase): ...
 
@@ -138,6 +140,7 @@ def test_write_after_a_failed_flush_is_retried(engine: Engine, queue: brooq.Queu
     assert (row["state"], row["attempts"]) == ("done", 2)
 
 
+@pytest.mark.extended
 def test_step_is_retried_if_a_connect_listener_fails(engine: Engine, make_queue: MakeQueue) -> None:
     application = create_engine(engine.url.set(drivername="postgresql+psycopg2"), poolclass=NullPool)
     queue, is_down = make_queue(application), threading.Event()
@@ -174,7 +177,7 @@ class Order:
     number: int
 
 
-@pytest.mark.parametrize(("backoff_max", "delay"), [("20s", 20), ("1h", 60)])
+@pytest.mark.parametrize(("backoff_max", "delay"), [("20s", 20), pytest.param("1h", 60, marks=pytest.mark.extended)])
 def test_young_job_waits_for_a_newer_worker(
     engine: Engine, make_queue: MakeQueue, backoff_max: str, delay: int
 ) -> None:
@@ -205,6 +208,7 @@ def test_young_job_waits_for_a_newer_worker(
         assert row["last_error"].startswith("PayloadMismatch: ")
 
 
+@pytest.mark.extended
 def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) -> None:
     longest = {0: 0, 1: 100, 2: 200, 3: 400, 7: 3_600, 2**31 - 2: 3_600}
     insert = """INSERT INTO job (topic, state, attempts, requeues, claimed_at, locked_by, locked_until)
@@ -223,6 +227,7 @@ def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) ->
         assert 0 <= least <= longest[requeues] / 2 <= most <= longest[requeues]
 
 
+@pytest.mark.extended
 @only_sync
 def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarness) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)
@@ -247,6 +252,7 @@ def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarne
         assert "Traceback" in entry["traceback"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("result", [object(), "a\0b"], ids=["object", "nul"])
 def test_step_with_unstorable_result_runs_once(engine: Engine, queue: brooq.Queue, result: object) -> None:
     charges: list[object] = []

@@ -80,6 +80,14 @@ def test_preserve_attempt_is_refunded(engine: Engine, make_queue: MakeQueue) -> 
     assert (row["state"], row["attempts"]) == ("done", 1)
 
 
+def test_sync_handler_cannot_keep_the_process_alive(engine: Engine, make_queue: MakeQueue) -> None:
+    threads: list[threading.Thread] = []
+
+    run_to_end(engine, make_queue, "sync", lambda claim: threads.append(threading.current_thread()))
+
+    assert [thread.daemon for thread in threads] == [True]
+
+
 def test_database_error_is_recorded_without_values(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -188,9 +196,14 @@ def test_oversized_result_is_dropped(engine: Engine, make_queue: MakeQueue, capl
     assert "at most 8388608 characters" in caplog.text
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
-    ("kind", "result"), [("sync", object()), ("async", float("nan")), ("sync", "\x00")], ids=["object", "nan", "nul"]
+    ("kind", "result"),
+    [
+        ("sync", object()),
+        pytest.param("async", float("nan"), marks=pytest.mark.extended),
+        pytest.param("sync", "\x00", marks=pytest.mark.extended),
+    ],
+    ids=["object", "nan", "nul"],
 )
 def test_unserializable_result_is_logged_and_job_is_done(
     engine: Engine, make_queue: MakeQueue, kind: str, result: object, caplog: pytest.LogCaptureFixture

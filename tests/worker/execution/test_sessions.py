@@ -377,7 +377,7 @@ def test_reader_of_a_cached_object_leaves_the_transaction_to_its_owner(
 # Steps
 
 
-@pytest.mark.parametrize("runner", ["worker", "drain"])
+@pytest.mark.parametrize("runner", ["worker", pytest.param("drain", marks=pytest.mark.extended)])
 def test_compensation_does_not_commit_the_failed_step(
     engine: Engine, queue: brooq.Queue, db: Scoped, run: Run, runner: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -444,7 +444,6 @@ def test_lost_write_of_an_async_step_is_reported_unless_it_is_retried(
     assert len(logged_events(caplog, "WritesDiscarded")) == (attempts == 1)
 
 
-@pytest.mark.extended
 def test_failure_of_a_nested_step_does_not_repeat_the_outer_step(queue: brooq.Queue, db: Scoped, run: Run) -> None:
     calls = []
 
@@ -531,8 +530,21 @@ def test_middleware_shares_the_session(
     assert labels(engine) == ["audit 1 2 3", "read committed" if level == "AUTOCOMMIT" else "repeatable read"]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("topics", ["*", "other"], ids=["middleware", "alone"])
+def test_session_gets_its_own_connection_method_back(scoped_queue: brooq.Queue, run: Run) -> None:
+    """The worker replaces it during the attempt, and a scoped session outlives the attempt."""
+    sessions: list[Any] = []
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        sessions.append(session)
+
+    assert run(scoped_queue, task.job()) == ["done 1"]
+    assert sessions[0].connection.__func__ is Session.connection
+
+
+@pytest.mark.parametrize(
+    "topics", ["*", pytest.param("other", marks=pytest.mark.extended)], ids=["middleware", "alone"]
+)
 def test_objects_of_an_earlier_job_are_not_outdated(
     engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, topics: str
 ) -> None:
@@ -554,6 +566,28 @@ def test_objects_of_an_earlier_job_are_not_outdated(
     run(scoped_queue, task.job(), task.job())
 
     assert labels(engine) == ["abab"]
+
+
+def test_objects_of_a_finished_transaction_of_middleware_are_not_outdated(
+    scoped_queue: brooq.Queue, db: Scoped, run: Run
+) -> None:
+    db.configure(expire_on_commit=False)
+    cache: list[object] = []
+
+    @scoped_queue.middleware
+    def load(claim: brooq.Claim) -> Iterator[None]:
+        cache.append(write(db, "old"))
+        db.execute(text("UPDATE entry SET label = 'new'"))
+        db.commit()
+        yield
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        cache.append(session.get_one(Entry, 1).label)
+
+    run(scoped_queue, task.job())
+
+    assert cache[1:] == ["new"]
 
 
 @pytest.mark.parametrize(

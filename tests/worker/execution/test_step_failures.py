@@ -149,6 +149,20 @@ def raise_from(error: Exception, cause: Exception | None) -> None:
     raise error from cause
 
 
+def test_task_cannot_catch_an_error_that_is_retried(session: Session, queue: brooq.Queue) -> None:
+    service = Service("ship")
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        try:
+            service.step("ship")
+        except Exception as error:
+            service.call(type(error).__name__)
+
+    assert finish(session, queue, Job("t")) == ["failed", "failed", "done"]
+    assert service.calls == {"ship": 3, "StepFailed": 1}
+
+
 def test_retry_is_hidden_from_the_task_but_not_from_middleware(
     session: Session, queue: brooq.Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -251,7 +265,7 @@ def test_step_failed_is_the_same_in_every_attempt(
 @pytest.mark.parametrize(
     "mistake",
     [
-        lambda claim: claim.step("a", object),
+        pytest.param(lambda claim: claim.step("a", object), marks=EXTENDED),
         lambda claim: claim.step("a", swallow, chain),
         pytest.param(lambda claim: claim.step("a", claim.on_success, id), marks=EXTENDED),
         pytest.param(lambda claim: [claim.step("a", int) for _ in range(2)], marks=EXTENDED),
@@ -292,7 +306,14 @@ def test_step_that_swallows_a_nested_retry_is_not_stored(session: Session, queue
     assert service.calls == {"inner": 2}
 
 
-@pytest.mark.parametrize("style", ["gather", "group", pytest.param("return_exceptions", marks=EXTENDED)])
+@pytest.mark.parametrize(
+    "style",
+    [
+        "gather",
+        pytest.param("group", marks=EXTENDED),
+        pytest.param("return_exceptions", marks=EXTENDED),
+    ],
+)
 def test_concurrent_steps_finish_before_a_retry(session: Session, queue: brooq.Queue, style: str) -> None:
     service = Service("a")
 
@@ -369,6 +390,21 @@ def test_retry_steps_repeats_every_failure_and_no_result(session: Session, queue
 
     assert finish(session, queue, replay(session, job, retry_steps=True)) == ["done"]  # without another wait
     assert service.calls == {"a": 2, "b": 1, "c": 2, "d": 2}
+
+
+def test_retry_steps_spares_the_descendants(session: Session, queue: brooq.Queue) -> None:
+    service = Service("ship", error=brooq.FailJob)
+    queue.register("parent", lambda claim: service.call("parent"))
+    queue.register("child", lambda claim: fulfil(service))
+    child = Job("child", depends_on=[parent := Job("parent")])
+    assert finish(session, queue, child) == ["done", "dead"]
+    child, parent = replay(session, child), replay(session, parent)
+    service.failing = {"parent"}
+    assert (finish(session, queue, parent), child.state) == (["dead"], "canceled")
+    service.failing.clear()
+
+    assert finish(session, queue, replay(session, parent, retry_steps=True)) == ["done", "dead"]
+    assert (service.calls["ship"], service.calls["refund"]) == (1, 1)
 
 
 def test_refunded_step_that_fails_again_after_retry_steps_stays_handled(session: Session, queue: brooq.Queue) -> None:

@@ -64,9 +64,9 @@ def test_job_survives_a_failure_in_each_step(session: Session, queue: brooq.Queu
         finally:
             is_last.append(claim.is_last_attempt)
 
-    session.add(Job("t"))
+    session.add(job := Job("t"))
     assert outcomes(session, queue) == ["failed"] * 4 + ["done"]
-    assert delays == [1] * 4
+    assert (job.attempts, delays) == (1, [1] * 4)
     assert is_last == [False, False] + [True, False] * 4
 
 

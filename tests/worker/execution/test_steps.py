@@ -295,8 +295,7 @@ def test_crash_everywhere_follows_sleeps(session: Session, queue: brooq.Queue) -
     assert report.places[5].statement == "(storing a step)"
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("wakeup", ["listen", "poll"])
+@pytest.mark.parametrize("wakeup", ["listen", pytest.param("poll", marks=pytest.mark.extended)])
 def test_steps_need_no_pooled_connection(engine: Engine, make_queue: MakeQueue, wakeup: str) -> None:
     small = create_engine(engine.url, pool_size=1, max_overflow=0, pool_timeout=1)
     queue = make_queue(small, max_attempts=1, wakeup=wakeup)
@@ -313,7 +312,6 @@ def test_steps_need_no_pooled_connection(engine: Engine, make_queue: MakeQueue, 
     small.dispose()
 
 
-@pytest.mark.extended
 def test_locked_job_delays_step_but_not_the_loop(engine: Engine, queue: brooq.Queue) -> None:
     tries: list[bool] = []
     event.listen(engine, "after_execute", lambda _c, statement, _m, _p, _o, _r: tries.append(statement is SAVE_STEP))
@@ -444,7 +442,6 @@ def test_logs_hide_the_arguments_of_a_partial(
     assert "hunter2" not in caplog.text
 
 
-@pytest.mark.extended
 def test_progress_renews_the_requeues(session: Session, queue: brooq.Queue) -> None:
     steps: list[int] = []
     queue.register("t", lambda claim: [claim.step(str(number), int) for number in steps], max_requeues=1)

@@ -267,7 +267,6 @@ def test_max_execution_timeout_settles_while_handler_runs(engine: Engine, make_q
     assert job_row(engine, job_id) == row  # its late return wrote nothing
 
 
-@pytest.mark.extended
 def test_interruption_is_not_caught_by_except_exception(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, attempt_timeout="100ms", max_attempts=1)

@@ -72,20 +72,39 @@ def expected(cases: dict[str, Case]) -> dict[str, tuple[Any, ...]]:
     }
 
 
+COMMON_CASES = {
+    name: CASES[name]
+    for name in (
+        "return",
+        "it raises",
+        "CancelJob",
+        "SQL error swallowed",
+        "SQL error in a savepoint",
+        "flush failed, swallowed",
+        "flush failed, swallowed, then a write",
+        "session.commit()",
+        "session.commit(), swallowed, then a write",
+        "session.rollback(), swallowed, then a write",
+        "connection.commit()",
+    )
+}
+
+
 @pytest.mark.parametrize(
-    ("make_harness", "level"),
+    ("make_harness", "level", "cases"),
     [
-        ("sync", None),
-        pytest.param("async", None, marks=pytest.mark.extended),
-        pytest.param("sync", "AUTOCOMMIT", marks=pytest.mark.extended),
-        pytest.param("async", "SERIALIZABLE", marks=pytest.mark.extended),
+        ("sync", None, COMMON_CASES),
+        pytest.param("sync", None, CASES, marks=pytest.mark.extended),
+        pytest.param("async", None, CASES, marks=pytest.mark.extended),
+        pytest.param("sync", "AUTOCOMMIT", CASES, marks=pytest.mark.extended),
+        pytest.param("async", "SERIALIZABLE", CASES, marks=pytest.mark.extended),
     ],
     indirect=["make_harness"],
 )
-def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None) -> None:
+def test_writes_and_outcome_are_atomic(make_harness: MakeHarness, level: str | None, cases: dict[str, Case]) -> None:
     harness = make_harness(level=level, workers=1, backoff_base="1h", backoff_max="1h")
 
-    assert run(harness, CASES) == expected(CASES)
+    assert run(harness, cases) == expected(cases)
 
     eventually(lambda: harness.sync_engine.pool.checkedout() == 0)  # type: ignore[attr-defined] # a QueuePool
     eventually(lambda: harness.scalar(IDLE) == 0)

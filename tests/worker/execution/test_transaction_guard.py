@@ -20,9 +20,6 @@ from tests.support.session_actions import WRITES, connect, run_actions, sql
 from tests.support.transaction_cases import Action, Note, divide_by_zero, in_savepoint, raising, steps, swallowing
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
-pytestmark = pytest.mark.extended
-
-
 INSERT = "INSERT INTO probe (n) VALUES (1)"
 MISUSED = "TransactionMisused"
 all_drivers = pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "psycopg_async", "asyncpg"])
@@ -59,6 +56,7 @@ def work_after_ending() -> tuple[dict[str, Action], dict[str, str]]:
     return actions, expected
 
 
+@pytest.mark.extended
 @all_drivers
 def test_work_after_a_rollback_is_never_committed(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)
@@ -68,6 +66,7 @@ def test_work_after_a_rollback_is_never_committed(engine: Engine, make_queue: Ma
     assert count_rows(engine) == 0
 
 
+@pytest.mark.extended
 def test_work_of_a_callback_after_a_rollback_is_never_committed(engine: Engine, make_queue: MakeQueue) -> None:
     create_probe_table(engine)
     actions, expected = work_after_ending()
@@ -76,6 +75,7 @@ def test_work_of_a_callback_after_a_rollback_is_never_committed(engine: Engine, 
     assert count_rows(engine) == 0
 
 
+@pytest.mark.extended
 @all_drivers
 def test_work_after_a_rollback_needs_no_second_connection_and_ignores_autocommit(
     engine: Engine, make_queue: MakeQueue, driver: str
@@ -88,6 +88,7 @@ def test_work_after_a_rollback_needs_no_second_connection_and_ignores_autocommit
     assert count_rows(engine) == 0
 
 
+@pytest.mark.extended
 def test_rollback_by_a_listener_of_the_last_flush_is_reported(engine: Engine, make_queue: MakeQueue) -> None:
     Note.metadata.create_all(engine)
 
@@ -99,6 +100,7 @@ def test_rollback_by_a_listener_of_the_last_flush_is_reported(engine: Engine, ma
         assert run_actions(engine, make_queue, "psycopg", {"flush": add_note}) == {"flush": MISUSED}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rolls_back", ["before the timeout", "after the timeout"])
 def test_abandoned_handler_keeps_no_locks_of_a_later_transaction(
     engine: Engine, make_queue: MakeQueue, rolls_back: str
@@ -124,6 +126,7 @@ def test_abandoned_handler_keeps_no_locks_of_a_later_transaction(
             release.set()
 
 
+@pytest.mark.extended
 def test_closed_connection_of_an_abandoned_handler_is_not_aborted(engine: Engine, make_queue: MakeQueue) -> None:
     pool = create_engine(engine.url, pool_size=1, max_overflow=0)
     limits: dict[str, Any] = {"attempt_timeout": "1s", "max_execution_timeout": "1s"}
@@ -146,6 +149,7 @@ def test_closed_connection_of_an_abandoned_handler_is_not_aborted(engine: Engine
     pool.dispose()
 
 
+@pytest.mark.extended
 @all_drivers
 def test_handler_can_use_savepoints_settings_and_the_driver(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     create_probe_table(engine)
@@ -163,6 +167,7 @@ def test_handler_can_use_savepoints_settings_and_the_driver(engine: Engine, make
     assert count_rows(engine) == 2
 
 
+@pytest.mark.extended
 def test_handler_can_execute_sql_composed_by_the_driver(engine: Engine, make_queue: MakeQueue) -> None:
     statement: Any = SQL("SELECT {}").format(1)
     actions: dict[str, Action] = {"composed": lambda session: session.connection().exec_driver_sql(statement)}
@@ -180,6 +185,7 @@ def test_commit_is_refused_on_every_route(engine: Engine, make_queue: MakeQueue)
         "rollback": steps(
             lambda session: cast("Any", session.get_transaction()).rollback(), sql(INSERT), Session.commit
         ),
+        "connection, after a rollback": steps(Session.rollback, sql(INSERT), COMMITS["connection.commit"]),
     }
     actions = {name: steps(sql(INSERT), swallowing(ending)) for name, ending in endings.items()}
 
@@ -187,6 +193,7 @@ def test_commit_is_refused_on_every_route(engine: Engine, make_queue: MakeQueue)
     assert count_rows(engine) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     Note.metadata.create_all(empty_engine)
@@ -210,6 +217,7 @@ def test_second_database_is_read_only(engine: Engine, empty_engine: Engine, make
     assert count_rows(empty_engine, "note") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg2", "psycopg_async"])
 def test_commit_does_not_hide_write_to_second_database(
     engine: Engine, empty_engine: Engine, make_queue: MakeQueue, driver: str
@@ -228,6 +236,7 @@ def test_commit_does_not_hide_write_to_second_database(
     assert count_rows(empty_engine, "note") == 0
 
 
+@pytest.mark.extended
 def test_callback_cannot_write_to_sqlite(engine: Engine, make_queue: MakeQueue, tmp_path: Path) -> None:
     other = create_engine(f"sqlite:///{tmp_path}/other.db", poolclass=NullPool)
     Note.metadata.create_all(other)
@@ -239,6 +248,7 @@ def test_callback_cannot_write_to_sqlite(engine: Engine, make_queue: MakeQueue, 
     assert count_rows(other, "note") == 0
 
 
+@pytest.mark.extended
 def test_drain_reports_misuse_like_worker(engine: Engine, make_queue: MakeQueue) -> None:
     create_probe_table(engine)
     Note.metadata.create_all(engine)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from pathlib import Path
 from typing import Any
@@ -11,11 +12,10 @@ from sqlalchemy import Engine
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.worker.services import loopmonitor
 from tests.support.commands import RunningWorker, command_after, render_url
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
-
-pytestmark = pytest.mark.extended
 
 
 def is_healthy(queue: brooq.Queue) -> bool:
@@ -23,6 +23,46 @@ def is_healthy(queue: brooq.Queue) -> bool:
     return health is not None and health.healthy
 
 
+def test_jobs_behind_a_blocked_loop_keep_their_attempts(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loopmonitor.LoopMonitor, "period", 0.02)
+    monkeypatch.setattr(loopmonitor, "BLOCKED_AFTER", math.inf)
+    queue = make_queue(engine, workers=3, max_attempts=1)
+    is_blocked, may_continue = threading.Event(), threading.Event()
+    runs: list[int] = []
+
+    @queue.task
+    async def call_blocking_library() -> None:
+        is_blocked.set()
+        may_continue.wait(2 * WAIT_TIMEOUT)
+
+    @queue.task
+    async def fetch() -> None:
+        runs.append(brooq.current_claim().attempt)
+
+    @queue.task
+    def compute() -> None: ...
+
+    add_jobs(engine, call_blocking_library.job())
+    with queue:
+        try:
+            assert is_blocked.wait(WAIT_TIMEOUT)
+            (job_id,) = add_jobs(engine, fetch.job())
+            eventually(lambda: (health := queue.health()) and health.busy == 2)
+            monkeypatch.setattr(loopmonitor, "BLOCKED_AFTER", 0)
+            released = eventually(lambda: (row := job_row(engine, job_id))["state"] == "pending" and row)
+            queue.result(queue.enqueue(compute.job()).id)
+            assert job_row(engine, job_id) == released
+        finally:
+            monkeypatch.setattr(loopmonitor, "BLOCKED_AFTER", math.inf)
+            may_continue.set()
+        eventually(all_settled(engine))
+
+    assert runs == [1]
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("limits", [{}, {"local_concurrency": 5}], ids=["plain", "limited"])
 def test_blocked_event_loop(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, limits: dict[str, Any]
@@ -77,6 +117,7 @@ async def block():
 """
 
 
+@pytest.mark.extended
 def test_process_is_replaced_if_a_hung_handler_blocks_the_loop(tmp_path: Path, engine: Engine) -> None:
     (tmp_path / "shop.py").write_text(BLOCKING_APPLICATION)
     add_jobs(engine, Job("block"))

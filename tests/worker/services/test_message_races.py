@@ -18,8 +18,6 @@ from tests.support.messages import send
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_rows
 from tests.support.waiting import eventually, job_row
 
-pytestmark = pytest.mark.extended
-
 
 def receiver(make_queue: MakeQueue, engine: Engine, **settings: Any) -> brooq.Queue:
     """Return a queue whose topic ``t`` waits for the message ``m``, with the payload as the timeout."""
@@ -33,6 +31,7 @@ def has_work(engine: Engine) -> bool:
         return bool(connection.execute(probe()).one().has_messages)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wakeup", ["listen", "poll"])
 def test_message_wakes_a_worker_that_rarely_polls(engine: Engine, make_queue: MakeQueue, wakeup: str) -> None:
     (job_id,) = add_jobs(engine, Job("t", "1h"))
@@ -61,6 +60,7 @@ def test_message_between_the_look_and_the_suspension(engine: Engine, make_queue:
     assert was_due == [False]
 
 
+@pytest.mark.extended
 def test_message_between_the_first_look_and_the_wait(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, Job("t", "1h"))
 
@@ -74,7 +74,7 @@ def test_message_between_the_first_look_and_the_wait(engine: Engine, make_queue:
         assert queue.result(job_id) == 7
 
 
-@pytest.mark.parametrize("commits", [True, False])
+@pytest.mark.parametrize("commits", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_open_sender_postpones_only_the_timeout(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, commits: bool
 ) -> None:
@@ -109,6 +109,7 @@ def test_repeatable_read_sender(engine: Engine, make_queue: MakeQueue) -> None:
     assert queue.result(waiting) == 7
 
 
+@pytest.mark.extended
 def test_retention_deletes_messages_beside_an_open_sender(engine: Engine, make_queue: MakeQueue) -> None:
     (job_id,) = add_jobs(engine, Job("t", "1h"))
     queue = receiver(make_queue, engine, retention_ttl="1ms", retention_period="50ms")
