@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 import asyncio
 
 import httpx
@@ -32,6 +34,7 @@ def test_lifespan_runs_tasks_in_the_application_loop_and_can_restart(engine: Eng
     asyncio.run(serve())
 
 
+@pytest.mark.extended
 def test_mounted_dashboard_keeps_its_access_rules(engine: Engine, make_queue: MakeQueue) -> None:
     app, queue = FastAPI(), make_queue(engine)
     mount_dashboard(app, queue, "/closed")

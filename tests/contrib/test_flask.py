@@ -60,6 +60,7 @@ def test_only_a_successful_view_is_warned_of_a_missing_commit(
     assert ("without a commit" in caplog.text) == (status == 200)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("clean_environment")
 def test_init_with_a_revision_that_needs_the_app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     versions = tmp_path / "migrations/versions"
@@ -239,6 +240,7 @@ def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: En
     assert "alembic upgrade" not in output
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "source", ["import", *(pytest.param(name, marks=pytest.mark.extended) for name in ("request", "lifespan"))]
 )
@@ -281,6 +283,7 @@ def test_single_slot_keeps_an_inherited_context(engine: Engine, make_queue: Make
     assert seen == ["client"]
 
 
+@pytest.mark.extended
 def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
     queue, own = make_queue(engine, workers=1, max_attempts=1), scoped_session(sessionmaker(engine))
     app = create_app(queue, engine.url)

@@ -80,6 +80,7 @@ def test_hook_runs_once_per_constructed_job(engine: Engine, session: Session, ma
         first()
 
 
+@pytest.mark.extended
 def test_claim_tolerates_any_meta(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     seen = []
     queue = make_queue(engine)

@@ -118,6 +118,7 @@ def test_edit_of_the_timing_fires_no_past_tick(engine: Engine, session: Session,
     assert all(schedule.next_at > edited_at for schedule in loaded)
 
 
+@pytest.mark.extended
 def test_pause_that_no_worker_noticed_drops_its_ticks(engine: Engine, session: Session) -> None:
     edits = {name: edit for name, edit in EDITS.items() if name != "sql"}
     add_schedules(engine, *map(minutely, edits))
@@ -132,6 +133,7 @@ def test_pause_that_no_worker_noticed_drops_its_ticks(engine: Engine, session: S
     assert [name for name in edits if any(tick < edited_at for tick in fired(engine, name))] == []
 
 
+@pytest.mark.extended
 def test_ticks_since_an_orm_edit_are_not_lost(engine: Engine, session: Session) -> None:
     add_schedules(engine, minutely())
     schedule = session.get_one(Schedule, "s")
@@ -147,6 +149,7 @@ def test_ticks_since_an_orm_edit_are_not_lost(engine: Engine, session: Session) 
     assert gaps(fired(engine)) == {3600}
 
 
+@pytest.mark.extended
 def test_stale_copy_repeats_no_tick(engine: Engine, session: Session) -> None:
     add_schedules(engine, minutely())
     downtime(engine, "5m")
@@ -286,6 +289,7 @@ def test_merge_keeps_a_pause_unless_it_is_given(engine: Engine, session: Session
         assert session.scalar(select(Schedule.paused)) is paused
 
 
+@pytest.mark.extended
 def test_dropped_ticks_are_logged(engine: Engine, session: Session, caplog: pytest.LogCaptureFixture) -> None:
     reasons = {"old": "catch_up", "latest": "only the latest", "busy": "overlap", "orm": "changed", "sql": "changed"}
     special = (

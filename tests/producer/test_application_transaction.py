@@ -145,6 +145,7 @@ def test_referenced_key_is_written_before_flush(shop: Engine, session: Session, 
     assert [row.id for row in committed_jobs(shop)] == [job.id]
 
 
+@pytest.mark.extended
 def test_flush_listeners_find_keyed_job_written(shop: Engine, session: Session) -> None:
     first, other = Job("t", 1, concurrency_key="c", idempotency_key="k"), Job("other", 3, debounce_key="k")
     event.listen(Order, "after_insert", lambda *_: brooq.enqueue(session, Job("t", 2, concurrency_key="c")), once=True)
@@ -155,6 +156,7 @@ def test_flush_listeners_find_keyed_job_written(shop: Engine, session: Session) 
     assert list(session.scalars(select(Job.payload).order_by(Job.created_at))) == [1, 2, 3]
 
 
+@pytest.mark.extended
 def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> None:
     fifo = [Job("fifo", n, concurrency_key="c", idempotency_key=str(n) if n % 2 else None) for n in range(4)]
     debounced = [Job("t", n, debounce_key="k") for n in range(2)]
@@ -166,6 +168,7 @@ def test_jobs_keep_their_order_around_flush(shop: Engine, session: Session) -> N
     assert session.scalars(select(Job.payload).filter_by(topic="t")).one() == 1
 
 
+@pytest.mark.extended
 def test_failed_flush_discards_keyed_job(shop: Engine, session: Session) -> None:
     job = Job("t", debounce_key="k")
     with pytest.raises(Exception, match="job_id"), session.begin_nested():

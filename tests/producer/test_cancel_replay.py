@@ -115,6 +115,7 @@ def test_replay_copies_finished_job(engine: Engine, session_like: Any, state: st
         assert set(connection.scalars(text("SELECT payload::text FROM job"))) == {'{"n": 1.00000000000000000001}'}
 
 
+@pytest.mark.extended
 def test_cancel_and_replay_affect_only_given_job(engine: Engine, session: Session) -> None:
     others = [create_job_in_state(engine, state) for state in ("done", "pending", "dead")]
     waiting, finished = create_job_in_state(engine, "pending"), create_job_in_state(engine, "done")

@@ -57,6 +57,7 @@ def test_max_delay_counts_from_first_enqueue(engine: Engine, max_delay: str | No
     assert row["available_at"] - row["created_at"] == timedelta(minutes=minutes)
 
 
+@pytest.mark.extended
 def test_available_at_has_no_default_limit(engine: Engine) -> None:
     commit(engine, debounced_job())
     later = datetime(2100, 1, 1, tzinfo=UTC)
@@ -81,6 +82,7 @@ def test_last_job_of_batch_wins(database_url: URL) -> None:
         assert payloads(session) == [5, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_savepoint_rollback_restores_payload(session: Session) -> None:
     first = debounced_job(1)
     session.add_all([first, debounced_job(2)])
@@ -93,6 +95,7 @@ def test_savepoint_rollback_restores_payload(session: Session) -> None:
     assert (first.payload, payloads(session)) == (2, [2])
 
 
+@pytest.mark.extended
 def test_job_added_during_flush_is_debounced(session: Session) -> None:
     first = debounced_job(1)
     session.add(first)
@@ -113,6 +116,7 @@ def test_same_object_is_enqueued_once(engine: Engine) -> None:
     assert commit(engine, job) == (first.id, False)
 
 
+@pytest.mark.extended
 def test_requeued_job_does_not_collide_with_successor(engine: Engine) -> None:
     first = commit(engine, debounced_job(1))
     run_sql(engine, EXPIRED_CLAIM)
@@ -141,6 +145,7 @@ def test_invalid_options(options: dict[str, Any], message: str) -> None:
         Job("reindex", **options)
 
 
+@pytest.mark.extended
 def test_same_objects_can_be_enqueued_again_after_rollback(engine: Engine, session: Session) -> None:
     commit(engine, debounced_job(1))
     jobs = [debounced_job(2), debounced_job(3)]

@@ -159,6 +159,7 @@ def test_key_deduplicates_in_any_state(engine: Engine, session: Session, state: 
     assert [row.state for row in committed_jobs(engine)] == [state]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("session_like", "entry_point", "key"),
     [
@@ -192,6 +193,7 @@ def test_first_job_with_same_key_wins(engine: Engine, session: Session) -> None:
     assert [row.payload for row in committed_jobs(engine)] == [1, {}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("autoflush", [True, False])
 def test_enqueue_many_accepts_pending_jobs(engine: Engine, autoflush: bool) -> None:
     with Session(engine, autoflush=autoflush) as session, session.begin():
@@ -234,6 +236,7 @@ def test_invalid_job_undoes_earlier_batches(engine: Engine, session_like: Any, s
     assert [row.topic for row in committed_jobs(engine)] == ["before"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "session_like",
     [
@@ -270,6 +273,7 @@ def test_created_at_follows_enqueue_order_of_keyed_jobs(session: Session) -> Non
     assert list(order) == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.extended
 def test_savepoint_rollback_discards_copied_jobs(engine: Engine, session: Session) -> None:
     savepoint = session.begin_nested()
     brooq.enqueue_many(session, [Job("gone") for _ in range(200)])
@@ -449,6 +453,7 @@ def test_enqueue_compiles_nothing_after_the_first(engine: Engine, keywords: dict
     assert compiled == []
 
 
+@pytest.mark.extended
 def test_single_job_is_inserted_with_values(engine: Engine) -> None:
     """Citus commits an ``INSERT ... SELECT`` in two phases."""
     statements: list[str] = []

@@ -99,6 +99,7 @@ def test_child_waits_for_the_existing_job_with_its_parents_key(engine: Engine, s
     assert edges(engine) == {(child, existing, True) for child in children}
 
 
+@pytest.mark.extended
 def test_duplicate_child_keeps_its_parents(engine: Engine) -> None:
     first, second = add_jobs(engine, Job("t"), Job("t"))
     (child,) = add_jobs(engine, Job("t", depends_on=[first], idempotency_key="k"))
@@ -130,6 +131,7 @@ def test_bad_graph_writes_nothing_and_keeps_the_transaction_usable(probe_engine:
     assert (committed_probes(probe_engine), committed_jobs(probe_engine)) == ({0, 1, 2}, [])
 
 
+@pytest.mark.extended
 def test_graph_can_be_enqueued_again_after_a_rollback(engine: Engine, session: Session) -> None:
     for n, enqueue in enumerate(SESSION_ENTRY_POINTS, 1):
         child = chain(3)[-1]
@@ -214,6 +216,7 @@ def test_parent_of_referenced_job_keeps_its_order(shop: Engine, session: Session
     assert list(session.scalars(select(Job.payload).filter_by(topic="fifo").order_by(Job.created_at))) == [0, 1]
 
 
+@pytest.mark.extended
 def test_referenced_job_does_not_overtake_its_key_in_another_topic(shop: Engine, session: Session) -> None:
     """The topics may share a Limit."""
     jobs = [Job(topic, concurrency_key="c", idempotency_key=topic) for topic in ("create", "delete")]

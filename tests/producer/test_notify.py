@@ -87,6 +87,7 @@ def test_rollback_does_not_notify(session: Session, notifications: Notifications
     assert counts(commits) == [{("e", True): 1}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "has_earlier_job", "key"),
     [
@@ -132,6 +133,7 @@ def test_failed_commit_does_not_notify(
     assert (notifications(), commits, committed_jobs(engine)) == ([], [], [])
 
 
+@pytest.mark.extended
 def test_savepoint_rollback_during_commit_loses_no_notification(session: Session, notifications: Notifications) -> None:
     def listener() -> None:
         with session.begin_nested() as savepoint:
@@ -146,6 +148,7 @@ def test_savepoint_rollback_during_commit_loses_no_notification(session: Session
     assert sorted(notifications()) == ["seen", "t"]
 
 
+@pytest.mark.extended
 def test_cancel_of_waiting_job_does_not_notify(
     engine: Engine, session: Session, notifications: Notifications, commits: list[JobChanges]
 ) -> None:
@@ -203,6 +206,7 @@ def test_connection_reports_on_commit(engine: Engine, notifications: Notificatio
     assert counts(commits[1:]) == [{("c", True): 1, ("d", True): 1}]
 
 
+@pytest.mark.extended
 def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[JobChanges]) -> None:
     with engine.begin() as connection:
         brooq.enqueue(connection, Job("root"))
@@ -228,6 +232,7 @@ def test_connection_tracks_nested_savepoints(engine: Engine, commits: list[JobCh
     assert counts(commits) == [{("root", True): 1, ("released", True): 1}, {("first", True): 1}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mode", "should_commit"),
     [
@@ -252,6 +257,7 @@ def test_joined_session_reports_on_outer_commit(
     assert (notifications(), counts(commits), len(committed_jobs(engine))) == expected
 
 
+@pytest.mark.extended
 def test_subscriber_error_is_logged(
     engine: Engine, session: Session, commits: list[JobChanges], caplog: pytest.LogCaptureFixture
 ) -> None:

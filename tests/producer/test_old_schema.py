@@ -14,6 +14,7 @@ from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.testing import drain, rolled_back
 
 
+@pytest.mark.extended
 def test_missing_column_asks_for_the_migration(empty_engine: Engine) -> None:
     migrate(empty_engine, to="brooq0002")
     with Session(empty_engine) as session, session.begin():

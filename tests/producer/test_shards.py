@@ -66,6 +66,7 @@ def test_workflow_stays_on_one_shard(shards: dict[str, Engine], sharded: Session
     assert topics(shards) == [set(), {"us.child", "us.parent"}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "how", ["enqueue", *(pytest.param(name, marks=pytest.mark.extended) for name in ("aenqueue", "extension"))]
 )
@@ -123,6 +124,7 @@ def test_parent_of_another_engine_is_not_copied(shards: dict[str, Engine], sessi
         other.commit()
 
 
+@pytest.mark.extended
 def test_schedule_is_stored_with_its_jobs(sharded: Session) -> None:
     sharded.add(stored := Schedule("us", "us", every="1h", on_failure="us.hook"))
     sharded.add(Schedule("us.cleanup", "unknown.to.the.chooser", every="1h"))

@@ -147,6 +147,7 @@ def test_expired_job_gives_up_its_key(engine: Engine, session: Session) -> None:
         assert job_row(engine, expired)["last_error"].startswith("Expired")
 
 
+@pytest.mark.extended
 def test_expired_job_keeps_its_key_while_it_is_running_or_locked(engine: Engine, session: Session) -> None:
     states = "processing", "failed", "pending"
     ids = [insert_jobs(engine, state, unique_key=f"'{state}'", expires_at="now()")[0] for state in states]

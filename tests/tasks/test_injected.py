@@ -75,6 +75,7 @@ def test_injected_parameter_is_not_an_argument(make_harness: MakeHarness) -> Non
         assert (row["last_error"], row["payload"], row["result"]) == (None, {"user_id": str(ID)}, ["REQUEST", 7, False])
 
 
+@pytest.mark.extended
 def test_wrapper_that_declares_its_parameters(engine: Engine, session: Session) -> None:
     queue, function = brooq.Queue(engine), post
 

@@ -92,6 +92,7 @@ def test_template_that_does_not_fit_arguments() -> None:
         brooq.Queue().task(idempotency_key="{day.id}")(report).job(DAY)
 
 
+@pytest.mark.extended
 def test_helpers_accept_task_as_topic(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     task, other = queue.task(report), queue.task("other")(report)
@@ -121,6 +122,7 @@ def test_flow_control_defaults(session: Session) -> None:
         assert round((job.expires_at - job.created_at) / timedelta(hours=1)) == 1
 
 
+@pytest.mark.extended
 def test_factory_keeps_parents_from_generator(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     task = queue.task(report)

@@ -72,6 +72,7 @@ def test_masked_secret_is_not_a_key(key: Any) -> None:
     assert task_with(revoke, unique_key="{user}").job(1, "private").unique_key == "1"
 
 
+@pytest.mark.extended
 def test_periodic_task(engine: Engine, session: Session) -> None:
     queue = brooq.Queue(engine)
     task_with(sweep, queue, topic="a", every="1h", concurrency_key=lambda region: region.upper())

@@ -34,6 +34,7 @@ def fail(n: int = 0) -> None:
     raise brooq.FailJob("no")
 
 
+@pytest.mark.extended
 def test_injected_parameters_are_not_arguments(queue: brooq.Queue, session: Session) -> None:
     def with_client(function: Callable[..., Any]) -> Callable[..., Any]:
         return wraps(function)(lambda **kwargs: function(client="client", **kwargs))
@@ -64,6 +65,7 @@ def test_hook_is_stored_by_every_way_of_enqueuing(queue: brooq.Queue, session: S
     ]
 
 
+@pytest.mark.extended
 def test_ticks_have_hooks(queue: brooq.Queue, session: Session) -> None:
     ticks: dict[int, datetime | None] = {}
     hook = queue.task("hook")(lambda n=0: ticks.update({n: brooq.current_claim().scheduled_at}))
@@ -82,6 +84,7 @@ def test_ticks_have_hooks(queue: brooq.Queue, session: Session) -> None:
     assert ticks.keys() == {0, 1, 2}
 
 
+@pytest.mark.extended
 def test_job_defaults_of_the_hook_do_not_apply(queue: brooq.Queue, session: Session) -> None:
     hook = queue.task("hook", priority=-2, delay="1h", expires="1h", idempotency_key="k", on_failure="hook")(fail)
     task = queue.task(priority=1, on_failure=hook)(fail)
@@ -91,6 +94,7 @@ def test_job_defaults_of_the_hook_do_not_apply(queue: brooq.Queue, session: Sess
     assert {(job.priority, job.expires_at, job.on_failure) for job in enqueued(session, hook)} == {(1, None, None)}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", ["transactional", *(pytest.param(kind, marks=pytest.mark.extended) for kind in ("async", "other queue"))]
 )
@@ -130,6 +134,7 @@ def test_drain_runs_the_hooks_of_expired_jobs_and_their_descendants(queue: brooq
     assert outcomes(drain(session, queue)) == [("hook", "done")] * 3
 
 
+@pytest.mark.extended
 def test_crash_everywhere_ignores_the_ids_of_new_hooks(queue: brooq.Queue, session: Session) -> None:
     other_id = brooq.enqueue(session, Job("other", on_failure="hook")).id
 

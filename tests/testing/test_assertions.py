@@ -44,6 +44,7 @@ def test_enqueued_lists_jobs_in_order(session: Session) -> None:
     assert [job.state for job in enqueued(session)] == ["canceled", "pending", "pending"]
 
 
+@pytest.mark.extended
 def test_enqueued_keeps_connection_transaction_open(engine: Engine) -> None:
     with engine.connect() as connection, connection.begin():
         with Session(connection, join_transaction_mode="create_savepoint") as session, session.begin():
@@ -82,6 +83,7 @@ def test_key_none_matches_only_jobs_without_key(session: Session) -> None:
         assert_enqueued(session, "email", key=None)
 
 
+@pytest.mark.extended
 def test_failure_lists_same_topic_first(session: Session) -> None:
     session.add_all([Job("order", [1]), Job("email", {"to": "bob"}, idempotency_key="k"), Job("email", "x" * 500)])
 
@@ -94,6 +96,7 @@ def test_failure_lists_same_topic_first(session: Session) -> None:
     assert lines[4:] == ["  order  [1]  pending"]
 
 
+@pytest.mark.extended
 def test_failure_listing_is_truncated(session: Session) -> None:
     session.add_all([Job("t", n) for n in range(100)])
 
@@ -115,6 +118,7 @@ def test_count(session: Session) -> None:
         assert_enqueued(session, "email", count=0)
 
 
+@pytest.mark.extended
 def test_async_assertions(async_engine_url: URL) -> None:
     engine = create_async_engine(async_engine_url)
 
@@ -132,6 +136,7 @@ def test_async_assertions(async_engine_url: URL) -> None:
     asyncio.run(main())
 
 
+@pytest.mark.extended
 def test_any_matches_dataclass_field(session: Session) -> None:
     @dataclass
     class Reminder:

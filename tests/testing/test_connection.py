@@ -119,6 +119,7 @@ def test_rollback_discards_later_transactions_and_warns(
     assert "a rollback also undid the commits of other transactions" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("async_url", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.extended)], indirect=True)
 def test_async(engine: Engine, async_url: URL) -> None:
     """`arolled_back` and `adrain` run the jobs of the test, and ignore older jobs."""

@@ -68,6 +68,7 @@ def test_interrupt_rejects_other_causes() -> None:
 # -- crash_everywhere
 
 
+@pytest.mark.extended
 def test_transactional_handler_is_idempotent(queue: brooq.Queue, engine: Engine, session: Session) -> None:
     safe, _ = register_handlers(queue, engine)
 

@@ -59,6 +59,7 @@ def test_fifo_job_holds_its_place(engine: Engine, session: Session, make_queue: 
     assert fifo.drain(session) == ["snooze", "last", "dead"]
 
 
+@pytest.mark.extended
 def test_key_concurrency_only_counts_running_jobs(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     keyed = Recorder(make_queue(engine), key_concurrency=1)
     keyed.errors = {"retry": OSError()}
@@ -67,6 +68,7 @@ def test_key_concurrency_only_counts_running_jobs(engine: Engine, session: Sessi
     assert keyed.drain(session) == ["top", "retry", "last"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [
@@ -250,6 +252,7 @@ def test_key_hold_without_a_keyed_limit_is_a_snooze(
     assert "key_rate_limit" in warning.getMessage()
 
 
+@pytest.mark.extended
 def test_members_of_a_limit_share_their_order(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     for topic in "abc":

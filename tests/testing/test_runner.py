@@ -205,6 +205,7 @@ def test_advance_makes_jobs_ready(engine: Engine, make_queue: MakeQueue) -> None
         assert job.available_at - job.created_at == timedelta(hours=1)
 
 
+@pytest.mark.extended
 def test_missed_ticks(engine: Engine, session: Session) -> None:
     options: dict[str, Any] = {
         "latest": {},
@@ -232,6 +233,7 @@ def test_missed_ticks(engine: Engine, session: Session) -> None:
     }
 
 
+@pytest.mark.extended
 def test_declared_tick_is_enqueued_before_the_first_drain(engine: Engine) -> None:
     queue = brooq.Queue(engine)
     queue.register("s", lambda claim: None, every="1h")
@@ -242,6 +244,7 @@ def test_declared_tick_is_enqueued_before_the_first_drain(engine: Engine) -> Non
         assert len(testing.drain(session, queue)) == 1
 
 
+@pytest.mark.extended
 def test_driver_mismatch_is_rejected(database_url: URL, engine: Engine, make_queue: MakeQueue) -> None:
     other = create_engine(database_url.set(drivername="postgresql+psycopg2"))
     asyncpg = create_async_engine(database_url.set(drivername="postgresql+asyncpg"))

@@ -26,6 +26,7 @@ def test_cron(cron: str, zone: str, start: str, expected: list[str]) -> None:
     assert list(Ticks(cron, None, zone).between(at(start), at(expected[-1]))) == list(map(at, expected))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cron", "start"),
     [

@@ -44,6 +44,7 @@ def test_entry_that_cannot_work_is_named(make_app: MakeApp) -> None:
             make_app(beat_schedule={"odd": {"task": "a", **entry}}).register_tasks()
 
 
+@pytest.mark.extended
 def test_results_are_cleaned_up_as_by_beat(app: Any, db: Session, run: Run) -> None:
     app.backend.supports_autoexpire = False
 
@@ -54,6 +55,7 @@ def test_results_are_cleaned_up_as_by_beat(app: Any, db: Session, run: Run) -> N
     ]
 
 
+@pytest.mark.extended
 def test_entry_is_sent_whatever_the_class_of_its_task_does(app: Any, db: Session, run: Run, engine: Engine) -> None:
     local = threading.local()
     local.request = "left by a task"

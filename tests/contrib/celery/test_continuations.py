@@ -68,6 +68,7 @@ def send_canvas(app: Any, kind: str, incident: Callable[[], object], **options: 
     return calls
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", variants("chain", "link", "errback", "retry", "replace", "chord", "chain to chord"))
 def test_continuation_waits_for_the_database_beyond_the_time_limit(
     make_app: MakeApp, engine: Engine, kind: str
@@ -90,6 +91,7 @@ def test_continuation_waits_for_the_database_beyond_the_time_limit(
     assert states(engine).count("dead") == (kind == "errback")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", variants("short", "canceled", "long"))
 def test_own_call_waits_for_the_database_while_the_lease_holds(
     make_app: MakeApp, make_queue: MakeQueue, engine: Engine, kind: str
@@ -144,6 +146,7 @@ def test_lost_response_creates_no_second_job(app: Any, engine: Engine) -> None:
     assert (faults, calls, topics(engine)) == ([], ["following"], ["first", "following"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", variants("chain", "link", "errback", "retry", "replace", "chord", "broker"))
 def test_ended_job_sends_nothing_before_the_worker_has_noticed(
     make_app: MakeApp, engine: Engine, connect: Any, kind: str

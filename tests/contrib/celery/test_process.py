@@ -47,6 +47,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.extended
 def test_signals_and_tasks_share_a_thread(app: Any, engine: Engine, receive: Receive) -> None:
     calls, threads, tenant = [], set(), ContextVar[str]("tenant")
 
@@ -75,6 +76,7 @@ def test_signals_and_tasks_share_a_thread(app: Any, engine: Engine, receive: Rec
     assert len(threads) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("ending", ["time limit", pytest.param("exit", marks=pytest.mark.extended)])
 def test_half_of_a_transaction_is_never_committed(app: Any, engine: Engine, ending: str) -> None:
     session = scoped_session(sessionmaker(engine))
@@ -128,6 +130,7 @@ def test_start_names_what_is_lost(
     assert "'misspelled'" in entry
 
 
+@pytest.mark.extended
 def test_retries_neither_warn_nor_open_connections(
     make_app: MakeApp, make_queue: MakeQueue, engine: Engine, caplog: Any, request: Any
 ) -> None:
@@ -156,6 +159,7 @@ def test_retries_neither_warn_nor_open_connections(
     assert warnings(caplog) == []
 
 
+@pytest.mark.extended
 def test_new_application_replaces_the_earlier_one(make_app: MakeApp, session: Session) -> None:
     first = make_app(beat_schedule={"old": {"task": "old", "schedule": 60}})
     first.task(warnings, name="name")
@@ -171,6 +175,7 @@ def test_new_application_replaces_the_earlier_one(make_app: MakeApp, session: Se
     assert session.get(brooq.Schedule, "old") is None
 
 
+@pytest.mark.extended
 def test_worker_of_a_copy_calls_tasks_in_its_own_database(make_app: MakeApp, engine: Engine) -> None:
     app = make_app(brooq.Queue())
     task = app.task(add, name="add")
@@ -185,6 +190,7 @@ def test_worker_of_a_copy_calls_tasks_in_its_own_database(make_app: MakeApp, eng
     assert (native.state, called.topic) == ("done", "add")
 
 
+@pytest.mark.extended
 def test_tasks_that_a_signal_defines_are_named(app: Any, receive: Receive, caplog: pytest.LogCaptureFixture) -> None:
     app.task(name="early")(add)
     receive(signals.worker_init, lambda: app.task(name="late")(add))

@@ -119,6 +119,7 @@ def test_only_celery_decides_on_retries(app: Any, db: Session, run: Run) -> None
     assert (run(), seen[-1]) == (["failed"], (0, None))
 
 
+@pytest.mark.extended
 def test_retry_that_the_task_class_postpones_is_an_error(app: Any, db: Session, run: Run) -> None:
     class Postponing(celery.Task):
         def apply_async(self, *args: Any, **options: Any) -> None:
@@ -161,6 +162,7 @@ def test_countdown_expiry_revoke_and_cancel(app: Any, db: Session, run: Run, con
     }
 
 
+@pytest.mark.extended
 def test_unknown_task_in_the_topic_of_a_queue_is_dead(app: Any, run: Run) -> None:
     result = app.send_task("unknown", queue="mail")
 
@@ -206,6 +208,7 @@ def test_time_limits(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, c
     assert len(failures) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_blocked", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_time_limit_releases_locks(make_app: MakeApp, make_queue: MakeQueue, engine: Engine, is_blocked: bool) -> None:
     if is_blocked and sys.gettrace() and sys.version_info < (3, 12):

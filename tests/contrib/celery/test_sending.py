@@ -27,6 +27,7 @@ def nothing(*args: Any, **kwargs: Any) -> None:
     pass
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_options", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_calls_commit_at_once_while_the_pool_is_exhausted(
     make_app: MakeApp, make_queue: MakeQueue, engine: Engine, has_options: bool
@@ -83,6 +84,7 @@ def test_in_transaction_joins_the_session(app: Any, engine: Engine, is_scoped: b
     assert topics(engine) == ["kept", "thread", "after"]
 
 
+@pytest.mark.extended
 def test_in_transaction_joins_an_async_session(app: Any, engine: Engine, async_engine_url: URL) -> None:
     async def call_later() -> None:
         app.send_task("later")
@@ -191,6 +193,7 @@ def test_settings_that_cannot_work_fail_workers_and_calls(make_app: MakeApp) -> 
                 call()
 
 
+@pytest.mark.extended
 def test_calls_that_celery_makes_do_not_join_a_session(app: Any, run: Run, engine: Engine) -> None:
     calls = []
 
@@ -216,6 +219,7 @@ def test_calls_that_celery_makes_do_not_join_a_session(app: Any, run: Run, engin
     assert sorted(calls) == ["body", "errback", "first", "header", "link", "second"]
 
 
+@pytest.mark.extended
 def test_time_limits_of_a_call_outlast_a_retry(app: Any, db: Session, run: Run) -> None:
     seen = []
 
@@ -234,6 +238,7 @@ def test_time_limits_of_a_call_outlast_a_retry(app: Any, db: Session, run: Run) 
     assert seen == [[50, 30], [60, 30]]
 
 
+@pytest.mark.extended
 def test_names_are_not_guessed_if_the_class_may_add_an_argument(app: Any, engine: Engine, caplog: Any) -> None:
     class Injecting(celery.Task):
         def __call__(self, *args: Any) -> Any:

@@ -91,6 +91,7 @@ def test_job_is_enqueued_after_commit(
     assert "before_commit" in warning
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "enqueue",
     [

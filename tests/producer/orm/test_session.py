@@ -77,6 +77,7 @@ def test_duplicate_key_attaches_existing_row(shop: Engine, session: Session) -> 
     assert [row.id for row in committed_jobs(shop)] == [existing]
 
 
+@pytest.mark.extended
 def test_duplicate_within_flush_is_replaced_in_relationships(shop: Engine, session: Session) -> None:
     first, second = keyed_job(payload=1), keyed_job(payload=2)
     orders = [Order(job=first), Order(job=second)]
@@ -121,6 +122,7 @@ def test_loaded_object_replaces_duplicate(shop: Engine, session: Session) -> Non
     assert batch.group == {loaded}
 
 
+@pytest.mark.extended
 def test_key_of_job_marked_for_deletion_is_free(shop: Engine, session: Session) -> None:
     existing = commit_keyed_job(shop)
     session.delete(session.get_one(Job, existing))
@@ -130,6 +132,7 @@ def test_key_of_job_marked_for_deletion_is_free(shop: Engine, session: Session) 
     assert [row.id for row in committed_jobs(shop)] == [new.id] != [existing]
 
 
+@pytest.mark.extended
 def test_referenced_duplicate_of_job_marked_for_deletion_is_rejected(shop: Engine, session: Session) -> None:
     existing = commit_keyed_job(shop)
     session.delete(session.get_one(Job, existing))

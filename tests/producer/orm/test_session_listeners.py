@@ -100,6 +100,7 @@ def test_flush_listener_can_enqueue(shop: Engine, session: Session, name: str, h
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "listener",
     [
@@ -129,6 +130,7 @@ def test_mapper_listener_can_enqueue(shop: Engine, session: Session, listener: C
     assert {row.id for row in committed_jobs(shop)} == {existing, job.id}
 
 
+@pytest.mark.extended
 def test_listener_error_resets_duplicates(shop: Engine, session: Session) -> None:
     first, second = keyed_job(payload=1), keyed_job(payload=2)
 
@@ -148,6 +150,7 @@ def test_listener_error_resets_duplicates(shop: Engine, session: Session) -> Non
     assert [row.payload for row in committed_jobs(shop)] == [2]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exists", [pytest.param(False, marks=pytest.mark.extended), True])
 def test_references_to_duplicates_from_listener_are_replaced(shop: Engine, session: Session, exists: bool) -> None:
     if exists:
@@ -185,6 +188,7 @@ def test_invalid_job_added_by_listener_blocks_commit(shop: Engine, session: Sess
     assert [row.payload for row in committed_jobs(shop)] == ["fixed"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("entry_point", "make_job", "has_earlier_job", "flushes"),
     [
@@ -215,6 +219,7 @@ def test_job_from_the_flush_before_a_savepoint_survives_its_rollback(
     assert [row.id for row in committed_jobs(shop) if row.topic == "t"] == [job.id]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_savepoint", [False, True])
 def test_job_from_the_flush_before_a_savepoint_is_rolled_back_with_its_own_transaction(
     shop: Engine, session: Session, is_savepoint: bool

@@ -112,6 +112,7 @@ def test_released_savepoint_keeps_job(shop: Engine, session: Session) -> None:
     assert [row.id for row in committed_jobs(shop)] == [job.id]
 
 
+@pytest.mark.extended
 def test_change_between_rollbacks_is_kept(session: Session) -> None:
     job = Job("t", "first")
     with session.begin_nested() as savepoint:
@@ -127,6 +128,7 @@ def test_change_between_rollbacks_is_kept(session: Session) -> None:
     assert job.payload == "second"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fails", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_foreign_keys_follow_restored_id(shop: Engine, session: Session, fails: bool) -> None:
     commit_keyed_job(shop)

@@ -108,6 +108,7 @@ def test_jobs_that_survive_the_session_are_silent(engine: Engine, topic: str, wa
     assert warnings() == 0
 
 
+@pytest.mark.extended
 def test_async_session(async_url: URL, topic: str, warnings: Warnings) -> None:
     engine = create_async_engine(async_url)
 

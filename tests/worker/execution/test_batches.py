@@ -51,6 +51,7 @@ def test_job_is_pending_between_batches(session: Session, queue: brooq.Queue) ->
     assert (job.result, child.result, successor.state, counters(session)) == ([7], [7], "pending", ONCE)
 
 
+@pytest.mark.extended
 def test_each_batch_has_its_own_attempts(session: Session, queue: brooq.Queue) -> None:
     errors = [ValueError(), None, brooq.Snooze("1s"), brooq.RetryLater("1s"), None, ValueError("last"), None]
 
@@ -85,6 +86,7 @@ def test_lost_lease_commits_nothing(session: Session, queue: brooq.Queue) -> Non
     assert counters(session) == ONCE
 
 
+@pytest.mark.extended
 def test_misuse_is_dead_at_once(engine: Engine, session: Session, queue: brooq.Queue) -> None:
     def swallow(claim: Claim, session: Session | None = None) -> None:
         with contextlib.suppress(Exception):

@@ -81,6 +81,7 @@ def test_failed_attempt_discards_chained_jobs(
     assert (row["state"], harness.jobs("next"), called) == (state, [], [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("make_harness", "transactional"),
     [
@@ -127,6 +128,7 @@ def test_lost_lease_discards_chain(make_harness: MakeHarness) -> None:
     assert harness.jobs("next") == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("make_harness", "level", "transactional"),
     [

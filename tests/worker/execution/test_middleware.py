@@ -109,6 +109,7 @@ def test_effect_on_outcome(engine: Engine, session: Session, make_queue: MakeQue
         assert run(replacing, "return") == run(suppressing, "return") == ("requeued", None)
 
 
+@pytest.mark.extended
 def test_middleware_must_yield_once(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("sync", act)
@@ -128,6 +129,7 @@ def test_middleware_must_yield_once(engine: Engine, session: Session, make_queue
         assert "repeat must yield only once" in str(run_job(session, queue, Job(topic, 2)).error)
 
 
+@pytest.mark.extended
 def test_stop_iteration_passes_through(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.middleware(passing)

@@ -58,6 +58,7 @@ def test_retry_on(run: Run) -> None:
     assert {error: run(error, retry_on=(OSError, KeyError)).state for error in expected} == expected
 
 
+@pytest.mark.extended
 def test_retry_on_function(run: Run) -> None:
     expected = {
         OSError(503, "busy"): "failed",
@@ -74,6 +75,7 @@ def test_retry_on_function(run: Run) -> None:
     assert {error: run(error, retry_on=is_temporary).state for error in expected} == expected
 
 
+@pytest.mark.extended
 def test_failing_retry_on_function_retries(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     job = run(OSError("own"), retry_on=lambda error: error.status >= 500)
 
@@ -82,6 +84,7 @@ def test_failing_retry_on_function_retries(run: Run, caplog: pytest.LogCaptureFi
     assert run(OSError(), 2, retry_on=lambda error: error.status, max_attempts=2).state == "dead"
 
 
+@pytest.mark.extended
 def test_retry_later_without_delay_uses_the_backoff(run: Run) -> None:
     job = run(brooq.RetryLater(), 2, backoff=["10s", "2h"])
 
@@ -101,6 +104,7 @@ def test_backoff_list_is_exact_and_repeats(run: Run) -> None:
     assert delay_of(run(brooq.RetryLater("1s"), backoff=["90s"])) == SECOND
 
 
+@pytest.mark.extended
 def test_backoff_function(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     assert delay_of(run(OSError("h"), 2, backoff=lambda attempt, error: f"{attempt}{error}")) == 7200 * SECOND
 
@@ -145,6 +149,7 @@ def test_snooze(run: Run, session: Session, caplog: pytest.LogCaptureFixture) ->
         assert round(job.available_at.timestamp() - job.updated_at.timestamp()) == days * 86_400
 
 
+@pytest.mark.extended
 def test_retry_later_states_the_delay_used(run: Run, caplog: pytest.LogCaptureFixture) -> None:
     assert run(brooq.RetryLater("5m")).last_error == "RetryLater: retry in 0:01:00 (backoff_max is 1m)"
     assert "Snooze" in caplog.text

@@ -139,6 +139,7 @@ def test_transaction_from_before_the_first_job_is_rolled_back(
     assert labels(engine) == ["credit"]
 
 
+@pytest.mark.extended
 def test_lost_connection_does_not_reach_the_next_attempt(queue: brooq.Queue, db: Scoped, run: Run) -> None:
     @queue.task
     def read() -> None:
@@ -149,6 +150,7 @@ def test_lost_connection_does_not_reach_the_next_attempt(queue: brooq.Queue, db:
     assert run(queue, read.job()) == ["done 2"]
 
 
+@pytest.mark.extended
 def test_discarded_changes_are_reported_once(
     queue: brooq.Queue, db: Scoped, run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -282,6 +284,7 @@ EACH_WRITE = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.extended
 @EACH_WRITE
 def test_jobs_take_turns_with_a_module_level_session(engine: Engine, start_job: Callable[[], Slot], how: str) -> None:
     with Session(engine) as session:
@@ -401,6 +404,7 @@ def test_compensation_does_not_commit_the_failed_step(
     assert len(logged_events(caplog, "WritesDiscarded")) == (runner == "worker")  # the helpers ask no server
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("attempts", "commits"),
     [(1, False), *(pytest.param(*each, marks=pytest.mark.extended) for each in [(2, False), (1, True), (2, True)])],
@@ -457,6 +461,7 @@ def test_failure_of_a_nested_step_does_not_repeat_the_outer_step(queue: brooq.Qu
     assert len(calls) == 1
 
 
+@pytest.mark.extended
 def test_sync_function_of_an_async_step_is_rolled_back_only_if_it_raises(
     engine: Engine, queue: brooq.Queue, db: Scoped, run: Run
 ) -> None:
@@ -482,6 +487,7 @@ def test_sync_function_of_an_async_step_is_rolled_back_only_if_it_raises(
 # The session of a transactional task
 
 
+@pytest.mark.extended
 def test_transactional_task_uses_the_session_of_flask(engine: Engine, queue: brooq.Queue, run: Run) -> None:
     app, db = Flask("shop"), SQLAlchemy(engine_options={"poolclass": NullPool})
     app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
@@ -502,6 +508,7 @@ def test_transactional_task_uses_the_session_of_flask(engine: Engine, queue: bro
     assert labels(engine) == ["credit", "independent"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", ["REPEATABLE READ", pytest.param("AUTOCOMMIT", marks=pytest.mark.extended)])
 def test_middleware_shares_the_session(
     engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, level: str
@@ -590,6 +597,7 @@ def test_objects_of_a_finished_transaction_of_middleware_are_not_outdated(
     assert cache[1:] == ["new"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", ["sync", *(pytest.param(name, marks=pytest.mark.extended) for name in ("async", "tenant"))]
 )
@@ -729,6 +737,7 @@ def test_async_middleware_does_not_commit_what_a_task_wrote_after_remove(
     assert labels(engine) == ["credit"]
 
 
+@pytest.mark.extended
 def test_concurrent_jobs_never_share_a_transaction(engine: Engine, make_queue: MakeQueue) -> None:
     db = scoped_session(sessionmaker(engine), ContextVar("request_id", default=None).get)
     queue = make_queue(engine, workers=2, options={"session_factory": db})
@@ -749,6 +758,7 @@ def test_concurrent_jobs_never_share_a_transaction(engine: Engine, make_queue: M
     assert "scopefunc" in job_row(engine, second.id)["last_error"]
 
 
+@pytest.mark.extended
 def test_begin_and_callbacks_get_a_new_session(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
     @scoped_queue.task
     def task() -> None:
@@ -779,6 +789,7 @@ def test_async_scoped_session_is_shared_and_removed(engine: Engine, make_queue: 
     assert not db.registry.registry
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "driver", ["asyncpg", *(pytest.param(name, marks=pytest.mark.extended) for name in ("psycopg", "psycopg2"))]
 )
@@ -826,6 +837,7 @@ def test_only_an_early_call_of_connection_costs_a_statement(engine: Engine, make
 # Under the test helpers
 
 
+@pytest.mark.extended
 def test_helpers_roll_back_only_what_the_attempt_began(
     engine: Engine, queue: brooq.Queue, db: Scoped, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -881,6 +893,7 @@ def test_session_on_the_connection_of_the_test_undoes_nothing_else(
         db.remove()
 
 
+@pytest.mark.extended
 def test_session_that_outlives_a_test_saves_or_raises(engine: Engine, queue: brooq.Queue, db: Scoped) -> None:
     with Session(engine) as foreign:
         with testing.rolled_back(queue), ThreadPoolExecutor() as threads:

@@ -47,6 +47,7 @@ def test_refunded_order_is_never_shipped(session: Session, queue: brooq.Queue) -
     assert service.calls == {"charge": 1, "ship": 3, "refund": 1}
 
 
+@pytest.mark.extended
 def test_replay_repeats_only_the_failure_that_the_task_did_not_go_on_from(session: Session, queue: brooq.Queue) -> None:
     service = Service("ship", "refund")
     queue.register("t", lambda claim: fulfil(service))
@@ -58,6 +59,7 @@ def test_replay_repeats_only_the_failure_that_the_task_did_not_go_on_from(sessio
     assert service.calls == {"charge": 1, "ship": 3, "refund": 4}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("wrap", "outcomes"),
     [
@@ -92,6 +94,7 @@ def history(job: Job) -> list[int]:
     return [entry["attempt"] for entry in job.errors or ()]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("failing", "afterwards", "attempts"),
     [
@@ -286,6 +289,7 @@ def swallow(function: Callable[..., object], *args: object) -> None:
         function(*args)
 
 
+@pytest.mark.extended
 def test_nested_failure_is_final_for_the_outer_step(session: Session, queue: brooq.Queue) -> None:
     service = Service("inner")
     queue.register("t", lambda claim: claim.step("outer", service.step, "inner"))
@@ -296,6 +300,7 @@ def test_nested_failure_is_final_for_the_outer_step(session: Session, queue: bro
     assert finish(session, queue, replay(session, job)) == ["done"]
 
 
+@pytest.mark.extended
 def test_step_that_swallows_a_nested_retry_is_not_stored(session: Session, queue: brooq.Queue) -> None:
     service = Service("inner")
     queue.register("t", lambda claim: claim.step("outer", swallow, service.step, "inner"))
@@ -338,6 +343,7 @@ def test_concurrent_steps_finish_before_a_retry(session: Session, queue: brooq.Q
     assert service.calls == {"a": 2, "b": 1, "c": 1, "after b": 1}
 
 
+@pytest.mark.extended
 def test_replay_of_an_outage_continues_behind_a_semaphore(session: Session, queue: brooq.Queue) -> None:
     service = Service(*"cdef")
 
@@ -407,6 +413,7 @@ def test_retry_steps_spares_the_descendants(session: Session, queue: brooq.Queue
     assert (service.calls["ship"], service.calls["refund"]) == (1, 1)
 
 
+@pytest.mark.extended
 def test_refunded_step_that_fails_again_after_retry_steps_stays_handled(session: Session, queue: brooq.Queue) -> None:
     service = Service("ship", error=brooq.FailJob)
     queue.register("t", lambda claim: fulfil(service))
@@ -419,6 +426,7 @@ def test_refunded_step_that_fails_again_after_retry_steps_stays_handled(session:
     assert service.calls == {"charge": 1, "ship": 3, "refund": 1}
 
 
+@pytest.mark.extended
 def test_crash_everywhere_follows_the_retries_of_a_step(session: Session, queue: brooq.Queue) -> None:
     @queue.handler("t", max_attempts=2)
     def handle(claim: Claim) -> None:

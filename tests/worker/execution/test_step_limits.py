@@ -36,6 +36,7 @@ def test_progress_restarts_the_time_limits(engine: Engine, make_queue: MakeQueue
     assert job_row(engine, job_id)["state"] == "done"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("topic", TOPICS)
 def test_time_limit_is_not_a_failure_of_the_step(engine: Engine, make_queue: MakeQueue, topic: str) -> None:
     queue, service = make_queue(engine, attempt_timeout="500ms", max_attempts=1), Service()

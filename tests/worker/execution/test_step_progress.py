@@ -70,6 +70,7 @@ def test_job_survives_a_failure_in_each_step(session: Session, queue: brooq.Queu
     assert is_last == [False, False] + [True, False] * 4
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("max_attempts", "expected"),
     [pytest.param(1, ["dead"], marks=pytest.mark.extended), (3, ["failed", "failed", "dead"])],
@@ -88,6 +89,7 @@ def test_step_that_always_fails_makes_the_job_dead(
     assert outcomes(session, queue) == expected
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kind", "state"),
     [
@@ -240,6 +242,7 @@ def test_step_returns_its_annotation(session: Session, queue: brooq.Queue, caplo
     assert session.scalar(text("SELECT data FROM brooq_step WHERE name = '10'")) == charge().model_dump(mode="json")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("function", "expected", "advice"),
     [
@@ -276,6 +279,7 @@ def test_json_form_comes_with_one_warning(
     assert "hunter2" not in caplog.text
 
 
+@pytest.mark.extended
 def test_stored_result_that_no_longer_fits_stops_the_job(session: Session, queue: brooq.Queue) -> None:
     service, function = Service(), returning(Receipt, charge())
 

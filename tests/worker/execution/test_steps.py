@@ -51,6 +51,7 @@ def test_retry_gets_stored_json(session: Session, queue: brooq.Queue) -> None:
     assert calls == ["a", "a"]
 
 
+@pytest.mark.extended
 def test_misuse(session: Session, queue: brooq.Queue) -> None:
     async def blocking(claim: Claim) -> None:
         claim.step("a", int)
@@ -98,6 +99,7 @@ def test_sleep_survives_crash_before_outcome(
     assert "raised" not in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "style",
     [
@@ -185,6 +187,7 @@ def test_replay_keeps_errors_messages_timeouts_and_the_end_of_sleeps(session: Se
     assert (copy.result, calls) == (["paid", "unread"], ["fail"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "style",
     [

@@ -157,7 +157,7 @@ def test_canceled_job_is_rolled_back(make_harness: MakeHarness) -> None:
     ("make_harness", "taken"),
     [
         ("sync", "locked_by = 'another worker'"),
-        ("sync", "claimed_at = clock_timestamp()"),
+        pytest.param("sync", "claimed_at = clock_timestamp()", marks=pytest.mark.extended),
         ("async", "claimed_at = clock_timestamp()"),
     ],
     indirect=["make_harness"],

@@ -55,6 +55,7 @@ def test_strict_isolation_must_be_accepted(engine: Engine, make_queue: MakeQueue
     assert [finding.level for finding in findings if ACCEPT in "".join(finding.advice)] == [Level.PROBLEM]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sqlalchemy.__version__.startswith("2.0."), reason="sessions have execution options since 2.1")
 def test_strict_isolation_of_sessions_is_refused(engine: Engine, make_queue: MakeQueue) -> None:
     sessions = sessionmaker(engine, execution_options={"isolation_level": "SERIALIZABLE"})
