@@ -94,10 +94,10 @@ def enqueue_as_parents(session: Session, jobs: list[Job]) -> None:
     brooq.enqueue(session, Job("child", depends_on=jobs))
 
 
-def enqueue_in_several_statements(session: Session, jobs: list[Job]) -> None:
+def add_in_several_statements(session: Session, jobs: list[Job]) -> None:
     for job in jobs:
         job.payload = "x" * 2**20
-    brooq.enqueue_many(session, jobs)
+    session.add_all(jobs)
 
 
 def enqueue_after_commit(session: Session, jobs: list[Job]) -> None:
@@ -112,7 +112,7 @@ def enqueue_after_commit(session: Session, jobs: list[Job]) -> None:
         pytest.param("unique_key", brooq.enqueue_many, marks=pytest.mark.extended),
         pytest.param("unique_key", add_with_other_changes, marks=pytest.mark.extended),
         pytest.param("idempotency_key", enqueue_as_parents, marks=pytest.mark.extended),
-        pytest.param("idempotency_key", enqueue_in_several_statements, marks=pytest.mark.extended),
+        pytest.param("idempotency_key", add_in_several_statements, marks=pytest.mark.extended),
         pytest.param("idempotency_key", enqueue_after_commit, marks=pytest.mark.extended),
     ],
 )
