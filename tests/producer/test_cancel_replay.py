@@ -115,6 +115,7 @@ def test_replay_copies_finished_job(engine: Engine, session_like: Any, state: st
         assert set(connection.scalars(text("SELECT payload::text FROM job"))) == {'{"n": 1.00000000000000000001}'}
 
 
+@pytest.mark.extended
 def test_cancel_and_replay_affect_only_given_job(engine: Engine, session: Session) -> None:
     others = [create_job_in_state(engine, state) for state in ("done", "pending", "dead")]
     waiting, finished = create_job_in_state(engine, "pending"), create_job_in_state(engine, "done")
@@ -147,8 +148,8 @@ def test_replay_rejects_unfinished_job(engine: Engine, session: Session, state: 
     session.execute(text("SELECT 1"))
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-@pytest.mark.parametrize("in_bulk", [False, True])
+@pytest.mark.parametrize("is_deleted", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("in_bulk", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_cancel_follows_replays(engine: Engine, in_bulk: bool, is_deleted: bool) -> None:
     (original,) = (latest,) = add_jobs(engine, Job("t"))
     with engine.begin() as connection:
@@ -170,12 +171,19 @@ def test_cancel_follows_replays(engine: Engine, in_bulk: bool, is_deleted: bool)
     ("change", "restart", "is_kept"),
     [
         ("state = 'canceled'", False, True),
-        ("state = 'canceled'", True, True),
-        ("state = 'canceled', claimed_at = now()", False, True),
-        ("state = 'canceled', claimed_at = now()", True, False),
-        ("""state = 'canceled', claimed_at = now(), receiving = '["approval"]'""", False, False),
-        ("state = 'canceled', waits_for = id, available_at = '9999-01-01'", False, False),
-        ("state = 'dead'", False, False),
+        pytest.param("state = 'canceled'", True, True, marks=pytest.mark.extended),
+        pytest.param("state = 'canceled', claimed_at = now()", False, True, marks=pytest.mark.extended),
+        pytest.param("state = 'canceled', claimed_at = now()", True, False, marks=pytest.mark.extended),
+        pytest.param(
+            """state = 'canceled', claimed_at = now(), receiving = '["approval"]'""",
+            False,
+            False,
+            marks=pytest.mark.extended,
+        ),
+        pytest.param(
+            "state = 'canceled', waits_for = id, available_at = '9999-01-01'", False, False, marks=pytest.mark.extended
+        ),
+        pytest.param("state = 'dead'", False, False, marks=pytest.mark.extended),
     ],
 )
 def test_replay_keeps_a_time_in_the_future(engine: Engine, change: str, restart: bool, is_kept: bool) -> None:

@@ -32,7 +32,7 @@ def payloads(session: Session) -> list[Any]:
     return list(session.scalars(select(Job.payload).order_by(Job.id)))
 
 
-@pytest.mark.parametrize("enqueue", [via_add, brooq.enqueue])
+@pytest.mark.parametrize("enqueue", [via_add, pytest.param(brooq.enqueue, marks=pytest.mark.extended)])
 def test_enqueue_updates_waiting_job(engine: Engine, session: Session, enqueue: EntryPoint) -> None:
     first = commit(engine, debounced_job(1, delay="1m", expires="1h", headers={"a": "1"}))
 
@@ -47,7 +47,7 @@ def test_enqueue_updates_waiting_job(engine: Engine, session: Session, enqueue: 
     assert job.expires_at == job.updated_at + timedelta(hours=2)
 
 
-@pytest.mark.parametrize(("max_delay", "minutes"), [(None, 10), ("3m", 3)])
+@pytest.mark.parametrize(("max_delay", "minutes"), [pytest.param(None, 10, marks=pytest.mark.extended), ("3m", 3)])
 def test_max_delay_counts_from_first_enqueue(engine: Engine, max_delay: str | None, minutes: int) -> None:
     commit(engine, debounced_job(delay="1m", max_delay=max_delay))
     run_sql(engine, "UPDATE job SET created_at = created_at - interval '570 seconds'")
@@ -57,6 +57,7 @@ def test_max_delay_counts_from_first_enqueue(engine: Engine, max_delay: str | No
     assert row["available_at"] - row["created_at"] == timedelta(minutes=minutes)
 
 
+@pytest.mark.extended
 def test_available_at_has_no_default_limit(engine: Engine) -> None:
     commit(engine, debounced_job())
     later = datetime(2100, 1, 1, tzinfo=UTC)
@@ -81,6 +82,7 @@ def test_last_job_of_batch_wins(database_url: URL) -> None:
         assert payloads(session) == [5, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_savepoint_rollback_restores_payload(session: Session) -> None:
     first = debounced_job(1)
     session.add_all([first, debounced_job(2)])
@@ -93,6 +95,7 @@ def test_savepoint_rollback_restores_payload(session: Session) -> None:
     assert (first.payload, payloads(session)) == (2, [2])
 
 
+@pytest.mark.extended
 def test_job_added_during_flush_is_debounced(session: Session) -> None:
     first = debounced_job(1)
     session.add(first)
@@ -113,6 +116,7 @@ def test_same_object_is_enqueued_once(engine: Engine) -> None:
     assert commit(engine, job) == (first.id, False)
 
 
+@pytest.mark.extended
 def test_requeued_job_does_not_collide_with_successor(engine: Engine) -> None:
     first = commit(engine, debounced_job(1))
     run_sql(engine, EXPIRED_CLAIM)
@@ -141,6 +145,7 @@ def test_invalid_options(options: dict[str, Any], message: str) -> None:
         Job("reindex", **options)
 
 
+@pytest.mark.extended
 def test_same_objects_can_be_enqueued_again_after_rollback(engine: Engine, session: Session) -> None:
     commit(engine, debounced_job(1))
     jobs = [debounced_job(2), debounced_job(3)]
@@ -161,8 +166,9 @@ def test_update_of_due_job_notifies(engine: Engine) -> None:
         assert notifications() == ["due"]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize(("enqueue", "exists"), [(via_add, False), (brooq.enqueue, True)])
+@pytest.mark.parametrize(
+    ("enqueue", "exists"), [(via_add, False), pytest.param(brooq.enqueue, True, marks=pytest.mark.extended)]
+)
 def test_different_debounce_keys_serialize(engine: Engine, enqueue: EntryPoint, exists: bool) -> None:
     if exists:
         add_jobs(engine, *(Job("t", debounce_key=key, delay="1m") for key in "abcd"))
@@ -224,17 +230,16 @@ def enqueue_behind_another_producer(engine: Engine, **options: Any) -> None:
         second.result()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("case", "options"),
     [
         ("starved", {"delay": "1s", "max_delay": "1m"}),
-        ("starved", {"delay": "1s"}),
-        ("starved", {}),
-        ("not overdue", {"delay": "1s", "max_delay": "1m"}),
-        ("not overdue", {}),
+        pytest.param("starved", {"delay": "1s"}, marks=pytest.mark.extended),
+        pytest.param("starved", {}, marks=pytest.mark.extended),
+        pytest.param("not overdue", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
+        pytest.param("not overdue", {}, marks=pytest.mark.extended),
         ("not locked", {"delay": "1s"}),
-        ("paused", {"delay": "1s", "max_delay": "1m"}),
+        pytest.param("paused", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
     ],
 )
 def test_only_starved_job_gives_up_its_key(engine: Engine, session: Session, options: Any, case: str) -> None:

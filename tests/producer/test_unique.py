@@ -42,7 +42,7 @@ def via_merge(session: Session, job: Job) -> Enqueued:
     "enqueue",
     [
         via_add,
-        brooq.enqueue,
+        pytest.param(brooq.enqueue, marks=pytest.mark.extended),
         pytest.param(via_enqueue_many, marks=pytest.mark.extended),
         pytest.param(via_merge, marks=pytest.mark.extended),
     ],
@@ -147,6 +147,7 @@ def test_expired_job_gives_up_its_key(engine: Engine, session: Session) -> None:
         assert job_row(engine, expired)["last_error"].startswith("Expired")
 
 
+@pytest.mark.extended
 def test_expired_job_keeps_its_key_while_it_is_running_or_locked(engine: Engine, session: Session) -> None:
     states = "processing", "failed", "pending"
     ids = [insert_jobs(engine, state, unique_key=f"'{state}'", expires_at="now()")[0] for state in states]
@@ -175,7 +176,6 @@ def interleaved(
     event.remove(session.connection(), "before_cursor_execute", call)
 
 
-@pytest.mark.extended
 def test_kinds_of_keys_are_locked_in_one_order(engine: Engine, session: Session) -> None:
     def enqueue_both() -> None:
         add_jobs(engine, unique_job(), Job("t", idempotency_key="k"))
@@ -203,7 +203,6 @@ def test_duplicate_can_be_enqueued_again_after_rollback(engine: Engine, session:
     assert [job.payload for job in committed_jobs(engine)] == ["first", "second"]
 
 
-@pytest.mark.extended
 def test_insert_is_retried_if_the_job_ends(engine: Engine, session: Session) -> None:
     add_jobs(engine, unique_job())
 
@@ -211,7 +210,6 @@ def test_insert_is_retried_if_the_job_ends(engine: Engine, session: Session) -> 
         assert via_add(session, unique_job()).created
 
 
-@pytest.mark.extended
 def test_producer_that_loses_every_race_gets_a_result(engine: Engine, session: Session) -> None:
     rivals: list[UUID] = []
 
@@ -219,7 +217,6 @@ def test_producer_that_loses_every_race_gets_a_result(engine: Engine, session: S
         assert via_add(session, unique_job()) == (rivals[-1], False)
 
 
-@pytest.mark.extended
 def test_batch_does_not_return_to_an_earlier_key(engine: Engine, session: Session) -> None:
     """Another batch, which has taken the key "a" meanwhile, could be waiting for "b"."""
     (job_id,) = add_jobs(engine, unique_job(key="a"))

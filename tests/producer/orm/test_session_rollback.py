@@ -55,11 +55,11 @@ def run_and_roll_back(request: pytest.FixtureRequest, session: Session) -> Calla
     ("run_and_roll_back", "entry_point", "exists"),
     [
         ("rollback", "add", False),
-        ("close", "enqueue", True),
+        pytest.param("close", "enqueue", True, marks=pytest.mark.extended),
         ("savepoint", "add", True),
-        ("released savepoint", "enqueue", False),
-        ("failed flush", "add", True),
-        ("failed flush in a savepoint", "add", False),
+        pytest.param("released savepoint", "enqueue", False, marks=pytest.mark.extended),
+        pytest.param("failed flush", "add", True, marks=pytest.mark.extended),
+        pytest.param("failed flush in a savepoint", "add", False, marks=pytest.mark.extended),
         pytest.param("rollback", "enqueue", True, marks=pytest.mark.extended),
         pytest.param("close", "add", False, marks=pytest.mark.extended),
     ],
@@ -112,6 +112,7 @@ def test_released_savepoint_keeps_job(shop: Engine, session: Session) -> None:
     assert [row.id for row in committed_jobs(shop)] == [job.id]
 
 
+@pytest.mark.extended
 def test_change_between_rollbacks_is_kept(session: Session) -> None:
     job = Job("t", "first")
     with session.begin_nested() as savepoint:
@@ -127,6 +128,7 @@ def test_change_between_rollbacks_is_kept(session: Session) -> None:
     assert job.payload == "second"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fails", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_foreign_keys_follow_restored_id(shop: Engine, session: Session, fails: bool) -> None:
     commit_keyed_job(shop)

@@ -139,6 +139,7 @@ def test_transaction_from_before_the_first_job_is_rolled_back(
     assert labels(engine) == ["credit"]
 
 
+@pytest.mark.extended
 def test_lost_connection_does_not_reach_the_next_attempt(queue: brooq.Queue, db: Scoped, run: Run) -> None:
     @queue.task
     def read() -> None:
@@ -149,6 +150,7 @@ def test_lost_connection_does_not_reach_the_next_attempt(queue: brooq.Queue, db:
     assert run(queue, read.job()) == ["done 2"]
 
 
+@pytest.mark.extended
 def test_discarded_changes_are_reported_once(
     queue: brooq.Queue, db: Scoped, run: Run, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -282,6 +284,7 @@ EACH_WRITE = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.extended
 @EACH_WRITE
 def test_jobs_take_turns_with_a_module_level_session(engine: Engine, start_job: Callable[[], Slot], how: str) -> None:
     with Session(engine) as session:
@@ -377,7 +380,7 @@ def test_reader_of_a_cached_object_leaves_the_transaction_to_its_owner(
 # Steps
 
 
-@pytest.mark.parametrize("runner", ["worker", "drain"])
+@pytest.mark.parametrize("runner", ["worker", pytest.param("drain", marks=pytest.mark.extended)])
 def test_compensation_does_not_commit_the_failed_step(
     engine: Engine, queue: brooq.Queue, db: Scoped, run: Run, runner: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -401,6 +404,7 @@ def test_compensation_does_not_commit_the_failed_step(
     assert len(logged_events(caplog, "WritesDiscarded")) == (runner == "worker")  # the helpers ask no server
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("attempts", "commits"),
     [(1, False), *(pytest.param(*each, marks=pytest.mark.extended) for each in [(2, False), (1, True), (2, True)])],
@@ -444,7 +448,6 @@ def test_lost_write_of_an_async_step_is_reported_unless_it_is_retried(
     assert len(logged_events(caplog, "WritesDiscarded")) == (attempts == 1)
 
 
-@pytest.mark.extended
 def test_failure_of_a_nested_step_does_not_repeat_the_outer_step(queue: brooq.Queue, db: Scoped, run: Run) -> None:
     calls = []
 
@@ -458,6 +461,7 @@ def test_failure_of_a_nested_step_does_not_repeat_the_outer_step(queue: brooq.Qu
     assert len(calls) == 1
 
 
+@pytest.mark.extended
 def test_sync_function_of_an_async_step_is_rolled_back_only_if_it_raises(
     engine: Engine, queue: brooq.Queue, db: Scoped, run: Run
 ) -> None:
@@ -483,6 +487,7 @@ def test_sync_function_of_an_async_step_is_rolled_back_only_if_it_raises(
 # The session of a transactional task
 
 
+@pytest.mark.extended
 def test_transactional_task_uses_the_session_of_flask(engine: Engine, queue: brooq.Queue, run: Run) -> None:
     app, db = Flask("shop"), SQLAlchemy(engine_options={"poolclass": NullPool})
     app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
@@ -503,6 +508,7 @@ def test_transactional_task_uses_the_session_of_flask(engine: Engine, queue: bro
     assert labels(engine) == ["credit", "independent"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", ["REPEATABLE READ", pytest.param("AUTOCOMMIT", marks=pytest.mark.extended)])
 def test_middleware_shares_the_session(
     engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, level: str
@@ -531,8 +537,21 @@ def test_middleware_shares_the_session(
     assert labels(engine) == ["audit 1 2 3", "read committed" if level == "AUTOCOMMIT" else "repeatable read"]
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("topics", ["*", "other"], ids=["middleware", "alone"])
+def test_session_gets_its_own_connection_method_back(scoped_queue: brooq.Queue, run: Run) -> None:
+    """The worker replaces it during the attempt, and a scoped session outlives the attempt."""
+    sessions: list[Any] = []
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        sessions.append(session)
+
+    assert run(scoped_queue, task.job()) == ["done 1"]
+    assert sessions[0].connection.__func__ is Session.connection
+
+
+@pytest.mark.parametrize(
+    "topics", ["*", pytest.param("other", marks=pytest.mark.extended)], ids=["middleware", "alone"]
+)
 def test_objects_of_an_earlier_job_are_not_outdated(
     engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, topics: str
 ) -> None:
@@ -556,6 +575,29 @@ def test_objects_of_an_earlier_job_are_not_outdated(
     assert labels(engine) == ["abab"]
 
 
+def test_objects_of_a_finished_transaction_of_middleware_are_not_outdated(
+    scoped_queue: brooq.Queue, db: Scoped, run: Run
+) -> None:
+    db.configure(expire_on_commit=False)
+    cache: list[object] = []
+
+    @scoped_queue.middleware
+    def load(claim: brooq.Claim) -> Iterator[None]:
+        cache.append(write(db, "old"))
+        db.execute(text("UPDATE entry SET label = 'new'"))
+        db.commit()
+        yield
+
+    @scoped_queue.task(transactional=True)
+    def task(session: Session) -> None:
+        cache.append(session.get_one(Entry, 1).label)
+
+    run(scoped_queue, task.job())
+
+    assert cache[1:] == ["new"]
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "kind", ["sync", *(pytest.param(name, marks=pytest.mark.extended) for name in ("async", "tenant"))]
 )
@@ -695,6 +737,7 @@ def test_async_middleware_does_not_commit_what_a_task_wrote_after_remove(
     assert labels(engine) == ["credit"]
 
 
+@pytest.mark.extended
 def test_concurrent_jobs_never_share_a_transaction(engine: Engine, make_queue: MakeQueue) -> None:
     db = scoped_session(sessionmaker(engine), ContextVar("request_id", default=None).get)
     queue = make_queue(engine, workers=2, options={"session_factory": db})
@@ -715,6 +758,7 @@ def test_concurrent_jobs_never_share_a_transaction(engine: Engine, make_queue: M
     assert "scopefunc" in job_row(engine, second.id)["last_error"]
 
 
+@pytest.mark.extended
 def test_begin_and_callbacks_get_a_new_session(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
     @scoped_queue.task
     def task() -> None:
@@ -745,6 +789,7 @@ def test_async_scoped_session_is_shared_and_removed(engine: Engine, make_queue: 
     assert not db.registry.registry
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "driver", ["asyncpg", *(pytest.param(name, marks=pytest.mark.extended) for name in ("psycopg", "psycopg2"))]
 )
@@ -792,6 +837,7 @@ def test_only_an_early_call_of_connection_costs_a_statement(engine: Engine, make
 # Under the test helpers
 
 
+@pytest.mark.extended
 def test_helpers_roll_back_only_what_the_attempt_began(
     engine: Engine, queue: brooq.Queue, db: Scoped, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -847,6 +893,7 @@ def test_session_on_the_connection_of_the_test_undoes_nothing_else(
         db.remove()
 
 
+@pytest.mark.extended
 def test_session_that_outlives_a_test_saves_or_raises(engine: Engine, queue: brooq.Queue, db: Scoped) -> None:
     with Session(engine) as foreign:
         with testing.rolled_back(queue), ThreadPoolExecutor() as threads:

@@ -47,6 +47,7 @@ def test_refunded_order_is_never_shipped(session: Session, queue: brooq.Queue) -
     assert service.calls == {"charge": 1, "ship": 3, "refund": 1}
 
 
+@pytest.mark.extended
 def test_replay_repeats_only_the_failure_that_the_task_did_not_go_on_from(session: Session, queue: brooq.Queue) -> None:
     service = Service("ship", "refund")
     queue.register("t", lambda claim: fulfil(service))
@@ -58,6 +59,7 @@ def test_replay_repeats_only_the_failure_that_the_task_did_not_go_on_from(sessio
     assert service.calls == {"charge": 1, "ship": 3, "refund": 4}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("wrap", "outcomes"),
     [
@@ -92,6 +94,7 @@ def history(job: Job) -> list[int]:
     return [entry["attempt"] for entry in job.errors or ()]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("failing", "afterwards", "attempts"),
     [
@@ -147,6 +150,20 @@ def chain() -> None:
 
 def raise_from(error: Exception, cause: Exception | None) -> None:
     raise error from cause
+
+
+def test_task_cannot_catch_an_error_that_is_retried(session: Session, queue: brooq.Queue) -> None:
+    service = Service("ship")
+
+    @queue.handler("t")
+    def handle(claim: Claim) -> None:
+        try:
+            service.step("ship")
+        except Exception as error:
+            service.call(type(error).__name__)
+
+    assert finish(session, queue, Job("t")) == ["failed", "failed", "done"]
+    assert service.calls == {"ship": 3, "StepFailed": 1}
 
 
 def test_retry_is_hidden_from_the_task_but_not_from_middleware(
@@ -251,7 +268,7 @@ def test_step_failed_is_the_same_in_every_attempt(
 @pytest.mark.parametrize(
     "mistake",
     [
-        lambda claim: claim.step("a", object),
+        pytest.param(lambda claim: claim.step("a", object), marks=EXTENDED),
         lambda claim: claim.step("a", swallow, chain),
         pytest.param(lambda claim: claim.step("a", claim.on_success, id), marks=EXTENDED),
         pytest.param(lambda claim: [claim.step("a", int) for _ in range(2)], marks=EXTENDED),
@@ -272,6 +289,7 @@ def swallow(function: Callable[..., object], *args: object) -> None:
         function(*args)
 
 
+@pytest.mark.extended
 def test_nested_failure_is_final_for_the_outer_step(session: Session, queue: brooq.Queue) -> None:
     service = Service("inner")
     queue.register("t", lambda claim: claim.step("outer", service.step, "inner"))
@@ -282,6 +300,7 @@ def test_nested_failure_is_final_for_the_outer_step(session: Session, queue: bro
     assert finish(session, queue, replay(session, job)) == ["done"]
 
 
+@pytest.mark.extended
 def test_step_that_swallows_a_nested_retry_is_not_stored(session: Session, queue: brooq.Queue) -> None:
     service = Service("inner")
     queue.register("t", lambda claim: claim.step("outer", swallow, service.step, "inner"))
@@ -292,7 +311,14 @@ def test_step_that_swallows_a_nested_retry_is_not_stored(session: Session, queue
     assert service.calls == {"inner": 2}
 
 
-@pytest.mark.parametrize("style", ["gather", "group", pytest.param("return_exceptions", marks=EXTENDED)])
+@pytest.mark.parametrize(
+    "style",
+    [
+        "gather",
+        pytest.param("group", marks=EXTENDED),
+        pytest.param("return_exceptions", marks=EXTENDED),
+    ],
+)
 def test_concurrent_steps_finish_before_a_retry(session: Session, queue: brooq.Queue, style: str) -> None:
     service = Service("a")
 
@@ -317,6 +343,7 @@ def test_concurrent_steps_finish_before_a_retry(session: Session, queue: brooq.Q
     assert service.calls == {"a": 2, "b": 1, "c": 1, "after b": 1}
 
 
+@pytest.mark.extended
 def test_replay_of_an_outage_continues_behind_a_semaphore(session: Session, queue: brooq.Queue) -> None:
     service = Service(*"cdef")
 
@@ -371,6 +398,22 @@ def test_retry_steps_repeats_every_failure_and_no_result(session: Session, queue
     assert service.calls == {"a": 2, "b": 1, "c": 2, "d": 2}
 
 
+def test_retry_steps_spares_the_descendants(session: Session, queue: brooq.Queue) -> None:
+    service = Service("ship", error=brooq.FailJob)
+    queue.register("parent", lambda claim: service.call("parent"))
+    queue.register("child", lambda claim: fulfil(service))
+    child = Job("child", depends_on=[parent := Job("parent")])
+    assert finish(session, queue, child) == ["done", "dead"]
+    child, parent = replay(session, child), replay(session, parent)
+    service.failing = {"parent"}
+    assert (finish(session, queue, parent), child.state) == (["dead"], "canceled")
+    service.failing.clear()
+
+    assert finish(session, queue, replay(session, parent, retry_steps=True)) == ["done", "dead"]
+    assert (service.calls["ship"], service.calls["refund"]) == (1, 1)
+
+
+@pytest.mark.extended
 def test_refunded_step_that_fails_again_after_retry_steps_stays_handled(session: Session, queue: brooq.Queue) -> None:
     service = Service("ship", error=brooq.FailJob)
     queue.register("t", lambda claim: fulfil(service))
@@ -383,6 +426,7 @@ def test_refunded_step_that_fails_again_after_retry_steps_stays_handled(session:
     assert service.calls == {"charge": 1, "ship": 3, "refund": 1}
 
 
+@pytest.mark.extended
 def test_crash_everywhere_follows_the_retries_of_a_step(session: Session, queue: brooq.Queue) -> None:
     @queue.handler("t", max_attempts=2)
     def handle(claim: Claim) -> None:
