@@ -122,9 +122,8 @@ def assert_released(engine: Engine, before: Any) -> None:
 
 
 SHORT_EXIT: Final = """
-from sqlalchemy_brooq.worker import worker
-from sqlalchemy_brooq.worker.services import autostop
-worker.INTERRUPT_TIMEOUT, autostop.CLEANUP_TIMEOUT = 0.01, 0.5
+from sqlalchemy_brooq.worker import options, worker
+worker.INTERRUPT_TIMEOUT, options.CLEANUP_TIMEOUT = 0.01, 0.5
 """
 
 
