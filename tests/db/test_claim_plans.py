@@ -11,13 +11,11 @@ from sqlalchemy import Connection, Engine, Executable, text
 
 from sqlalchemy_brooq.db.sql import claim as claim_sql
 from sqlalchemy_brooq.db.sql import leases as leases_sql
+from sqlalchemy_brooq.db.sql import limits as limits_sql
 from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.store import JobStore, claim_parameters, request_parameters
 from tests.support.plans import PLAN_CACHE_MODES, Plan, array_lookup_pages, explain
-
-pytestmark = pytest.mark.extended
-
 
 MANY_TOPICS: Final = [f"served-{n}" for n in range(200)]
 BACKLOG_SIZE: Final = 200_000
@@ -80,6 +78,27 @@ def assert_claim_is_cheap(connection: Connection, topics: list[str], *, rows: in
             assert search.scans | claim.scans <= {"job_ready", "job_ready_topic"}, (mode, analyzed)
 
 
+def test_generic_plans_use_the_partial_indexes(engine: Engine) -> None:
+    with engine.begin() as connection:
+        add(connection, "served", 5_000)
+        connection.execute(text("ANALYZE job"))
+        mode = "force_generic_plan"
+        limits = {"topic_name": "served-0", "want": 1, "global_limit": 1}
+        request = {"worker": "w", "lease": timedelta(1), "want": 1}
+        request |= request_parameters(BacklogOrder(["served-0"]).request(1))
+
+        search = explain(connection, claim_sql.search(), {"topics": ["served-0"], "since": None}, mode)
+        claim = explain(connection, claim_sql.claim(), request, mode)
+        connection.execute(configure_transaction(idle_timeout="0"))
+        selection = explain(connection, limits_sql.next_jobs(), limits, mode)
+
+    assert search.scans == {"job_ready", "job_ready_topic"}
+    assert claim.scans == {"job_ready_topic", "job_pkey", "ModifyTable"}
+    assert selection.scans == {"job_ready_topic", "job_leased"}
+    assert max(search.buffers, claim.buffers, selection.buffers) < 120
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("known", [0, 100, 3_000])
 def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) -> None:
     with engine.begin() as connection:
@@ -90,6 +109,7 @@ def test_search_reads_only_the_start_of_a_backlog(engine: Engine, known: int) ->
         assert_claim_is_cheap(connection, ["served-0", "served-1"], limit=120)  # it reads about 100 pages
 
 
+@pytest.mark.extended
 def test_claim_skips_backlog_of_other_topics(history: Connection) -> None:
     add(history, "other", BACKLOG_SIZE, topics=20, at="-1 day")
     history.execute(text("INSERT INTO job (topic, priority) VALUES ('served-9', 0)"))
@@ -99,6 +119,7 @@ def test_claim_skips_backlog_of_other_topics(history: Connection) -> None:
     assert_claim_is_cheap(history, MANY_TOPICS, limit=1_000)
 
 
+@pytest.mark.extended
 def test_claim_skips_scheduled_jobs(history: Connection) -> None:
     add(history, "served", BACKLOG_SIZE, topics=20, at="1 day")
     add(history, "served", 10)
@@ -108,6 +129,7 @@ def test_claim_skips_scheduled_jobs(history: Connection) -> None:
     assert_claim_is_cheap(history, ["served-5"], rows=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("analyzed", ["never", "empty", "before", "after"])
 def test_worker_skips_dead_rows_under_snapshot(engine: Engine, analyzed: str) -> None:
     def analyze(when: str) -> None:

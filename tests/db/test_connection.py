@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, OperationalError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from sqlalchemy_brooq.db.engines import create_psycopg_engine
+from sqlalchemy_brooq.db.errors import sqlstate
 from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.transactions import wait_for_database
 from sqlalchemy_brooq.util.compat import wrap_error
@@ -71,6 +72,49 @@ def test_connection_survives_error_in_database_function(connection: PrivateConne
         transaction.execute(failing)
 
     assert connection.fetch_all(backend_pid, {}, timeout=TIMEOUT) == before
+
+
+def test_exhausted_pool_does_not_block_a_private_connection(database_url: URL) -> None:
+    engine = create_engine(database_url, pool_size=1, max_overflow=0, pool_timeout=0.01)
+
+    with engine.connect(), closing(PrivateConnection(engine)) as connection:
+        assert connection.fetch_all(select(1), {}, timeout=TIMEOUT) == [(1,)]
+    engine.dispose()
+
+
+def test_server_ends_a_statement_that_nobody_waits_for(connection: PrivateConnection) -> None:
+    settings = select(*map(func.current_setting, ["statement_timeout", "client_connection_check_interval"]))
+
+    assert connection.fetch_all(settings, {}, timeout=10) == [("9s", "250ms")]
+    with connection.transaction(timeout=20) as transaction:
+        assert transaction.execute(settings).all() == [("18s", "250ms")]
+
+
+def test_begin_listener_applies_to_single_statements(engine: Engine) -> None:
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL search_path = tenant"))
+
+    with closing(PrivateConnection(engine)) as connection:
+        assert connection.fetch_all(text("SHOW search_path"), {}, timeout=TIMEOUT) == [("tenant",)]
+
+
+def test_error_listener_does_not_change_the_classification(engine: Engine) -> None:
+    @event.listens_for(engine, "handle_error")
+    def translate(_: object) -> None:
+        raise LookupError
+
+    failing = text("SELECT 1 / 0")
+    with closing(PrivateConnection(engine)) as private, pytest.raises(DBAPIError) as own:
+        private.fetch_all(failing, {}, timeout=TIMEOUT)
+    with engine.connect() as pooled, pytest.raises(LookupError) as translated:
+        pooled.execute(failing)
+
+    assert sqlstate(own.value) == sqlstate(translated.value) == psycopg.errors.DivisionByZero.sqlstate
+
+
+def test_connection_to_a_read_only_server_is_replaced(connection: PrivateConnection) -> None:
+    connection.fetch_all(select(func.set_config("default_transaction_read_only", "on", False)), {}, timeout=TIMEOUT)
+
+    assert connection.fetch_all(text("SHOW transaction_read_only"), {}, timeout=TIMEOUT) == [("off",)]
 
 
 @pytest.mark.parametrize("name", ["connect", "engine_connect", "begin"])

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, event, text
+from sqlalchemy import URL, Engine, NullPool, create_engine, event, func, select, text
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import Session
 
@@ -18,13 +18,11 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.db.engines import create_psycopg_engine
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.testing import rolled_back
+from sqlalchemy_brooq.util.compat import event_listeners
 from sqlalchemy_brooq.web import Role, create_app
 from tests.support.proxies import without_tls
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually
-
-pytestmark = pytest.mark.extended
-
 
 STAGING = {"options": "-c search_path=staging"}
 ASYNCPG_STAGING = {"server_settings": {"search_path": "staging, public", "application_name": "the shop"}}
@@ -57,6 +55,7 @@ def assert_serves_staging(queue: brooq.Queue, public: Engine) -> None:
     assert (count_by_state(public), count_by_state(staging), schemas) == ({"pending": 1}, {"done": 1}, ["staging"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("driver", "arguments"),
     [
@@ -82,6 +81,7 @@ LISTENERS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("driver", "name"), [*(("asyncpg", name) for name in LISTENERS), ("psycopg", "checkout"), ("psycopg", "begin")]
 )
@@ -94,8 +94,23 @@ def test_listeners_apply(engine: Engine, make_queue: MakeQueue, driver: str, nam
     assert_serves_staging(queue, engine)
 
 
+def test_derived_engine_keeps_arguments_listeners_and_schema(database_url: URL) -> None:
+    source = make_engine(database_url, "psycopg2", connect_args={"options": "-c role=pg_monitor"})
+    listen(source, "do_connect", lambda *args: args[3].update(application_name="shop"))
+    listen(source, "connect", set_search_path)
+
+    derived = create_psycopg_engine(source.execution_options(schema_translate_map={None: "tenant"}))
+
+    with derived.connect() as connection:
+        settings = connection.execute(select(*map(func.current_setting, ["role", "application_name", "search_path"])))
+        assert settings.all() == [("pg_monitor", "shop", "staging")]
+        assert connection.get_execution_options()["schema_translate_map"][None] == "tenant"
+    derived.dispose()
+
+
 @pytest.mark.parametrize(
-    ("driver", "arguments"), [("psycopg2", {"sslmode": "verify-full"}), ("asyncpg", {"ssl": True})]
+    ("driver", "arguments"),
+    [pytest.param("psycopg2", {"sslmode": "verify-full"}, marks=pytest.mark.extended), ("asyncpg", {"ssl": True})],
 )
 def test_tls_is_not_dropped(make_queue: MakeQueue, driver: str, arguments: Any) -> None:
     with without_tls() as port, pytest.raises(brooq.LifecycleError, match=r"SSL.*worker_engine"):
@@ -105,10 +120,10 @@ def test_tls_is_not_dropped(make_queue: MakeQueue, driver: str, arguments: Any) 
 @pytest.mark.parametrize(
     ("driver", "options"),
     [
-        ("psycopg2", {"creator": lambda: None}),
-        ("asyncpg", {"async_creator": lambda: None}),
+        pytest.param("psycopg2", {"creator": lambda: None}, marks=pytest.mark.extended),
+        pytest.param("asyncpg", {"async_creator": lambda: None}, marks=pytest.mark.extended),
         ("asyncpg", {"connect_args": {"ssl": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}}),
-        ("asyncpg", {"connect_args": {"direct_tls": True}}),
+        pytest.param("asyncpg", {"connect_args": {"direct_tls": True}}, marks=pytest.mark.extended),
     ],
 )
 def test_unsupported_option_needs_worker_engine(
@@ -123,6 +138,7 @@ def test_unsupported_option_needs_worker_engine(
     make_queue(source, options={"worker_engine": engine}).start()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("driver", "name", "listener"),
     [
@@ -140,6 +156,7 @@ def test_driver_specific_listener_needs_worker_engine(
         make_queue(source).start()
 
 
+@pytest.mark.extended
 def test_dashboard_can_be_created_in_rolled_back_test(database_url: URL, make_queue: MakeQueue) -> None:
     queue = make_queue(make_engine(database_url, "psycopg2"))
 
@@ -148,6 +165,7 @@ def test_dashboard_can_be_created_in_rolled_back_test(database_url: URL, make_qu
         assert client.get("/jobs").status_code == 200
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg2", "psycopg_async"])
 def test_each_connection_gets_a_new_token(database_url: URL, driver: str) -> None:
     source = make_engine(database_url, driver)
@@ -162,6 +180,22 @@ def test_each_connection_gets_a_new_token(database_url: URL, driver: str) -> Non
     assert names == ["token 0", "token 1"]
 
 
+def test_queue_adds_no_listeners_to_the_engine(engine: Engine, make_queue: MakeQueue) -> None:
+    """SQLAlchemy does not allow that while another thread is calling them."""
+    before = event_listeners(engine)
+    queue = make_queue(engine)
+    queue.register("t", lambda claim, session: None, transactional=True)
+
+    with queue:
+        queue.enqueue(brooq.Job("t"))
+        with engine.begin() as connection:
+            brooq.enqueue(connection, brooq.Job("t"))
+        eventually(all_settled(engine))
+
+        assert event_listeners(engine) == before
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize(("driver", "name"), [("psycopg", "do_connect"), ("psycopg2", "connect")])
 def test_start_and_close_do_not_disturb_running_listener(
     database_url: URL, make_queue: MakeQueue, driver: str, name: str
@@ -185,6 +219,7 @@ def test_start_and_close_do_not_disturb_running_listener(
         connecting.result().close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg2", "asyncpg"])
 def test_engine_with_execution_options_keeps_listeners(engine: Engine, make_queue: MakeQueue, driver: str) -> None:
     source = make_engine(engine.url, driver)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
@@ -233,3 +234,47 @@ def test_release_requeues_orphaned_claims(engine: Engine, store: JobStore) -> No
     assert {(job.topic, job.state) for job in released} == {("t", JobState.PENDING)}
     assert changed_columns(before, after) == {"state", "attempts", "updated_at", *LEASE_COLUMNS}
     assert [job_row(engine, job.id)["state"] for job in (known, held, finished)] == ["processing", "processing", "done"]
+
+
+def test_release_without_a_response_has_no_effect(engine: Engine, store: JobStore) -> None:
+    """Such a statement may have reached the server late, after the worker has claimed other jobs."""
+
+    @event.listens_for(engine, "after_cursor_execute", named=True)
+    def lose_response(statement: str, **_: object) -> None:
+        if "orphaned" in statement:
+            raise ConnectionError
+
+    (job_id,) = add_jobs(engine, Job("t"))
+    claim(store)
+
+    with pytest.raises(ConnectionError):
+        store.release_orphans([])
+
+    assert state(engine, job_id) == "processing"
+
+
+def test_only_the_leases_of_exited_workers_are_ended(
+    engine: Engine, store: JobStore, private: PrivateConnection
+) -> None:
+    add_jobs(engine, Job("t"), Job("t"))
+    claim(store, 1)
+    (job,) = claim(JobStore(private, "exited", LEASE, 10.0))
+
+    store.expire_leases(["exited"])
+
+    assert [reaped.id for reaped in store.reap({}, 10)] == [job.id]
+
+
+def test_rejected_row_does_not_stop_renewals_and_requeues(engine: Engine, store: JobStore) -> None:
+    _, accepted = add_jobs(engine, Job("t", "bad"), Job("t"))
+    claims = claim(store)
+    constraint = "ALTER TABLE job ADD CONSTRAINT valid CHECK (payload <> '\"bad\"') NOT VALID"
+    run(engine, constraint)
+
+    assert [until is not None for until in store.renew(claims)] == [False, True]
+
+    run(engine, "ALTER TABLE job DROP CONSTRAINT valid")
+    expire_all_leases(engine)
+    run(engine, constraint)
+
+    assert [job.id for job in store.reap({}, 10)] == [accepted]

@@ -78,6 +78,23 @@ def test_topic_that_is_paused_after_the_search_is_not_claimed(engine: Engine, st
     assert claim(store) == []
 
 
+def test_topic_that_is_held_after_the_search_is_not_claimed(engine: Engine, store: JobStore) -> None:
+    add_jobs(engine, Job("t"))
+    run(engine, "INSERT INTO brooq_hold VALUES ('t', now() + interval '1 h')")
+
+    assert claim(store) == []
+
+
+def test_claim_without_a_search_leaves_a_topic_with_an_override(engine: Engine, store: JobStore) -> None:
+    add_jobs(engine, Job("t"), Job("t"))
+    request = BacklogOrder(["t"]).request(1)._replace(without_search=True)
+    assert len(store.settle_and_claim((), request).claims) == 1
+
+    run(engine, "INSERT INTO brooq_override (topic, global_concurrency) VALUES ('t', 1)")
+
+    assert store.settle_and_claim((), request).claims == []
+
+
 def test_claim_and_settle_ignore_key_share_lock(engine: Engine, store: JobStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     with engine.begin() as connection:

@@ -15,12 +15,10 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
+from tests.support.engines import make_engine
 from tests.support.pgbouncer import needs_pgbouncer, pgbouncer
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state, create_probe_table
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
-
-pytestmark = pytest.mark.extended
-
 
 SETTINGS = """SELECT current_setting('statement_timeout'), current_setting('client_connection_check_interval'),
 current_setting('idle_in_transaction_session_timeout')"""
@@ -67,6 +65,7 @@ def count_processes(engine: Engine, wait_event_type: str) -> int:
         return int(connection.execute(text(query), {"type": wait_event_type}).scalar_one())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("urls", "wakeup"),
     [("direct", "listen"), pytest.param("pgbouncer", "poll", marks=[pytest.mark.slow, needs_pgbouncer])],
@@ -103,6 +102,7 @@ def test_table_lock_leaves_no_statements_behind(
         connection.close()
 
 
+@pytest.mark.extended
 def test_stopped_worker_claims_nothing_later(make_queue: MakeQueue, direct: Engine, application: Engine) -> None:
     queue = make_queue(application, lease="10m", wakeup="poll")
     queue.register("t", lambda _: None)
@@ -117,6 +117,7 @@ def test_stopped_worker_claims_nothing_later(make_queue: MakeQueue, direct: Engi
     assert count_by_state(direct) == {"pending": 1}
 
 
+@pytest.mark.extended
 def test_retry_gets_the_locks_of_a_timed_out_query(make_queue: MakeQueue, direct: Engine, application: Engine) -> None:
     queue = make_queue(application, wakeup="poll", watchdog_grace="1h", max_attempts=20)
 
@@ -136,10 +137,19 @@ def test_retry_gets_the_locks_of_a_timed_out_query(make_queue: MakeQueue, direct
         assert tuple(connection.execute(text(SETTINGS)).one()) == ("0", "0" if is_pooled else "250ms", "0")
 
 
-@pytest.mark.parametrize("setup", ["plain", "own setting", "reset listener", "failed task", "rollback"])
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param("plain", marks=pytest.mark.extended),
+        "own setting",
+        "reset listener",
+        pytest.param("failed task", marks=pytest.mark.extended),
+        pytest.param("rollback", marks=pytest.mark.extended),
+    ],
+)
 def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engine, setup: str) -> None:
     options = "-c client_connection_check_interval=1h" if setup == "own setting" else ""
-    application = create_engine(engine.url, pool_size=1, max_overflow=0, connect_args={"options": options})
+    application = make_engine(engine.url, pool_size=1, max_overflow=0, connect_args={"options": options})
     queue = make_queue(application, workers=1, max_attempts=1)
     intervals = []
 
@@ -171,6 +181,7 @@ def test_every_transaction_checks_its_client(make_queue: MakeQueue, engine: Engi
     application.dispose()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("driver", "reason"), [("psycopg", "stop"), ("psycopg2", "cancel")])
 def test_query_of_abandoned_task_ends(make_queue: MakeQueue, engine: Engine, driver: str, reason: str) -> None:
     application = create_engine(engine.url.set(drivername=f"postgresql+{driver}"))
@@ -194,6 +205,7 @@ def test_query_of_abandoned_task_ends(make_queue: MakeQueue, engine: Engine, dri
     application.dispose()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cause", "waits_for"),
     [
@@ -231,6 +243,7 @@ def test_transaction_that_cannot_commit_releases_its_locks(
         release.set()
 
 
+@pytest.mark.extended
 def test_server_without_client_checks(make_queue: MakeQueue, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server on Windows rejects the setting with the same error as a value that is out of range."""
     monkeypatch.setattr("sqlalchemy_brooq.db.settings.CLIENT_CHECK_INTERVAL", -1)

@@ -15,9 +15,6 @@ from tests.support.lost_responses import lose_next_response
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
-pytestmark = pytest.mark.extended
-
-
 CONSTRAINT = "ALTER TABLE job ADD CONSTRAINT valid_payload CHECK (payload <> '\"bad\"') NOT VALID"
 TRIGGER = """
     CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE EXCEPTION 'it is bad'; END $$;
@@ -25,7 +22,9 @@ TRIGGER = """
 """
 
 
-@pytest.mark.parametrize("rule", [CONSTRAINT, TRIGGER], ids=["constraint", "trigger"])
+@pytest.mark.parametrize(
+    "rule", [CONSTRAINT, pytest.param(TRIGGER, marks=pytest.mark.extended)], ids=["constraint", "trigger"]
+)
 def test_rejected_claim_does_not_block_other_jobs(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, rule: str
 ) -> None:
@@ -45,6 +44,7 @@ def test_rejected_claim_does_not_block_other_jobs(
     assert (rejected[0]["brooq_event"], rejected[0]["job_id"]) == ("JobRejected", str(bad))
 
 
+@pytest.mark.extended
 def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", "bad") for _ in range(MAX_CHUNK_SIZE + 1)), brooq.Job("t"))
     with engine.begin() as connection:
@@ -57,6 +57,7 @@ def test_full_batch_of_rejected_claims_does_not_block_other_jobs(engine: Engine,
     eventually(lambda: count_by_state(engine) == {"done": 1, "pending": MAX_CHUNK_SIZE + 1})
 
 
+@pytest.mark.extended
 def test_rejected_requeue_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t", "bad"), *(brooq.Job("t") for _ in range(3)))
     with engine.begin() as connection:
@@ -75,6 +76,7 @@ def test_rejected_requeue_does_not_block_other_jobs(engine: Engine, make_queue: 
     eventually(lambda: count_by_state(engine) == {"done": 3, "processing": 1})
 
 
+@pytest.mark.extended
 def test_rejected_job_runs_after_constraint_is_dropped(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +95,7 @@ def test_rejected_job_runs_after_constraint_is_dropped(
     eventually(all_settled(engine))
 
 
+@pytest.mark.extended
 def test_rejected_renewal_does_not_affect_other_leases(engine: Engine, make_queue: MakeQueue) -> None:
     bad, good = add_jobs(engine, brooq.Job("t", "bad"), brooq.Job("t"))
     queue, lost = make_queue(engine, lease=SHORT_LEASE), threading.Event()
@@ -118,6 +121,7 @@ def test_rejected_renewal_does_not_affect_other_leases(engine: Engine, make_queu
     assert job_row(engine, bad)["state"] == "processing"
 
 
+@pytest.mark.extended
 def test_rejected_orphan_release_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, brooq.Job("t"))
     queue = make_queue(engine, lease="10m")
@@ -136,6 +140,7 @@ def test_rejected_orphan_release_does_not_block_other_jobs(engine: Engine, make_
     eventually(lambda: count_by_state(engine) == {"done": 1, "processing": 1})
 
 
+@pytest.mark.extended
 def test_permanently_rejected_outcome_is_abandoned(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

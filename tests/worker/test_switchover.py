@@ -91,6 +91,19 @@ def test_job_succeeds_after_switchover(engine: Engine, make_queue: MakeQueue, dr
     assert len(errors) == (2 if kind == "swallowed" else 1)  # the other two connections were never used
 
 
+def test_transaction_can_still_read_after_a_rejected_write(engine: Engine, make_queue: MakeQueue) -> None:
+    create_probe_table(engine)
+    make_queue(engine)
+    demote_pool(engine)
+
+    with engine.connect() as connection:
+        pid = connection.scalar(PID)
+        with pytest.raises(DBAPIError, match="read-only"), connection.begin_nested():
+            connection.execute(INSERT)
+
+        assert connection.scalar(PID) == pid
+
+
 def test_read_only_transactions_and_other_engines_keep_their_connections(engine: Engine, make_queue: MakeQueue) -> None:
     def fail_to_write(connection: Connection) -> None:
         connection.execute(text("SET TRANSACTION READ ONLY"))

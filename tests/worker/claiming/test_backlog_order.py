@@ -137,6 +137,14 @@ def test_slots_go_to_the_task_that_holds_the_fewest(limited: str) -> None:
     assert worker.add("a", "b").fill() == {"a": 4, "b": 4}
 
 
+def test_task_without_a_slot_goes_before_many_that_hold_one() -> None:
+    busy = [f"busy.{number}" for number in range(20)]
+    worker = Worker(len(busy) + 1).add(*busy, jobs=1)
+    worker.fill()
+
+    assert worker.add(*busy, "new").fill()["new"] == 1
+
+
 @pytest.mark.parametrize("limited", ["", "a", "c", "abc"])
 def test_claim_leaves_a_slot_for_each_other_task(limited: str) -> None:
     assert Worker(3, limited).add("a", "b", "c").fill() == {"a": 1, "b": 1, "c": 1}

@@ -124,6 +124,17 @@ def test_expired_lease_is_requeued(engine: Engine, make_queue: MakeQueue) -> Non
     assert (row["state"], row["attempts"], row["requeues"], row["last_error"]) == ("done", 2, 1, None)
 
 
+def test_outcome_and_next_claim_share_a_statement(engine: Engine, make_queue: MakeQueue) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))
+    queue = make_queue(engine, workers=1, prefetch=2)
+    queue.register("t", lambda claim: None)
+
+    with capture_statements(engine) as statements, queue:
+        eventually(all_settled(engine))
+
+    assert any("settled AS" in statement and "claimed AS" in statement for statement in statements)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("level", ["SERIALIZABLE", "AUTOCOMMIT"])
 def test_worker_processes_run_each_job_once_at_any_isolation_level(

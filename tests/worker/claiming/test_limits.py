@@ -5,12 +5,14 @@ from __future__ import annotations
 import threading
 import time
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.queue import queue_state
+from sqlalchemy_brooq.worker.claiming.keyrotation import KeyRotation
 from tests.support.lease_log import LeaseLog
 from tests.support.limited_topics import (
     BLOCK,
@@ -126,6 +128,41 @@ def test_count_sees_rival_that_the_lock_did_not(engine: Engine, start: Start, op
     run_plain_jobs(engine)
 
     assert count_by_state(engine) == {"processing": 1, "pending": 1}
+
+
+def test_frozen_worker_cannot_keep_the_lock(engine: Engine, start: Start) -> None:
+    """The server ends an idle transaction, but not one that is sending payloads to a full socket."""
+    claims = []
+
+    @event.listens_for(engine, "after_cursor_execute", named=True)
+    def record(statement: str, cursor: Any, **_: Any) -> None:
+        if "picked" in statement and "(topic_name)s" in statement:
+            (timeout,) = cursor.connection.execute("SHOW idle_in_transaction_session_timeout").fetchone()
+            claims.append((timeout, "payload" in [column.name for column in cursor.description]))
+
+    add_jobs(engine, brooq.Job("t"))
+    start({"global_concurrency": 1})
+
+    wait_for_states(engine, done=1)
+    assert claims == [("2s", False)]
+
+
+def test_scheduled_job_does_not_start_with_its_key(engine: Engine, start: Start) -> None:
+    add_jobs(engine, brooq.Job("t", concurrency_key="a", delay="1h"), brooq.Job("t", concurrency_key="a"))
+
+    start({"key_concurrency": 2})
+
+    eventually(lambda: count_by_state(engine).get("done"))
+    assert len(LeaseLog(engine).claims) == 1
+
+
+def test_slow_search_for_jobs_without_a_key_is_not_repeated_at_once() -> None:
+    rotation, search = KeyRotation("t", fifo=False), Mock(return_value=[([], 5.0)])
+
+    for _ in range(2):
+        rotation.search_unkeyed(search)
+
+    assert search.call_count == 1
 
 
 @pytest.mark.parametrize(

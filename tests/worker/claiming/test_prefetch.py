@@ -11,6 +11,7 @@ import pytest
 from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.claim import claim_state
 from sqlalchemy_brooq.testing import fake_claim
 from sqlalchemy_brooq.worker.claiming.order import BacklogOrder
 from sqlalchemy_brooq.worker.claiming.prefetch import MAX_JOBS, STREAK_PER_JOB, AutoPrefetch
@@ -81,6 +82,37 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
 
 
+def after_streak(seconds: float) -> AutoPrefetch:
+    """Return a policy that has seen a long streak of jobs of ``t`` that took this many *seconds*."""
+    prefetch = AutoPrefetch(SLOTS, with_max_requeues=["fragile"])
+    with fake_claim(topic="t") as claim:
+        for _ in range(MAX_JOBS * STREAK_PER_JOB):
+            prefetch.record(claim, seconds)
+    return prefetch
+
+
+def count_prefetched(prefetch: AutoPrefetch) -> int:
+    return prefetch.plan([Backlog(0, "t")], [], 0.0)[1]
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(0.045, 4), (0.15, 0)])
+def test_prefetch_is_what_can_start_soon(seconds: float, count: int) -> None:
+    assert count_prefetched(after_streak(seconds)) == count
+
+
+@pytest.mark.parametrize(
+    ("attributes", "expires_at"), [({"topic": "fragile"}, None), ({"attempt": 2, "requeues": 1}, None), ({}, 1e10)]
+)
+def test_job_that_a_crash_would_harm_ends_the_streak(attributes: dict[str, Any], expires_at: float | None) -> None:
+    prefetch = after_streak(0.001)
+
+    with fake_claim(**attributes) as claim:
+        claim_state(claim).expires_at = expires_at
+        prefetch.observe(claim)
+
+    assert (prefetch.may_wait(claim), count_prefetched(prefetch)) == (False, 0)
+
+
 @pytest.mark.parametrize("seconds", [0.005, 0.03], ids=["idle host", "busy host"])
 def test_unknown_topics_are_skipped_until_the_next_claim(seconds: float) -> None:
     prefetch, order = AutoPrefetch(SLOTS), BacklogOrder()
@@ -149,11 +181,14 @@ def test_nothing_is_claimed_ahead(
     assert waiting_jobs(engine) == [(0, 0, True, False)] * (10 - SLOTS)
 
 
-@pytest.mark.extended
 @pytest.mark.usefixtures("always_quick")
 @pytest.mark.parametrize(
     "change",
-    ["requeues = 1", "expires_at = now() + interval '1h'", "payload = jsonb_build_array(repeat('x', 100000))"],
+    [
+        "requeues = 1",
+        pytest.param("expires_at = now() + interval '1h'", marks=pytest.mark.extended),
+        pytest.param("payload = jsonb_build_array(repeat('x', 100000))", marks=pytest.mark.extended),
+    ],
     ids=["requeued", "expiring", "large"],
 )
 def test_unusual_jobs_do_not_wait_for_a_slot(engine: Engine, make_queue: MakeQueue, change: str) -> None:

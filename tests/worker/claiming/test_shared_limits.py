@@ -227,6 +227,23 @@ def test_own_limits_and_override_of_a_member_apply_in_addition(
     handlers.assert_stay_at(engine, a=1, b=1, c=5)
 
 
+def test_member_waits_for_the_lock_of_its_own_topic(engine: Engine, start_pool: StartPool) -> None:
+    """A worker whose code has no Limit yet locks only that row."""
+    add(engine, "a")
+    execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('a'), ('crm')")
+
+    with engine.begin() as older_worker:
+        older_worker.execute(text("SELECT FROM brooq_limit WHERE topic = 'a' FOR UPDATE"))
+        with capture_statements(engine) as statements:
+            start_pool(ONE_AT_A_TIME)
+            eventually(
+                lambda: sum("INTO brooq_limit" in each for each in statements) > 4 or LeaseLog(engine, "a").claims
+            )
+        assert count_by_state(engine) == {"pending": 1}
+
+    wait_for_states(engine, done=1)
+
+
 @extended
 def test_limit_may_have_the_name_of_a_member(
     engine: Engine, session: Session, make_queue: MakeQueue, handlers: Handlers

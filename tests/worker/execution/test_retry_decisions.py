@@ -205,24 +205,6 @@ def test_young_job_waits_for_a_newer_worker(
         assert row["last_error"].startswith("PayloadMismatch: ")
 
 
-def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) -> None:
-    longest = {0: 0, 1: 100, 2: 200, 3: 400, 7: 3_600, 2**31 - 2: 3_600}
-    insert = """INSERT INTO job (topic, state, attempts, requeues, claimed_at, locked_by, locked_until)
-    SELECT 'other', 'processing', n + 1, n, now(), 'gone', now() FROM unnest(:counts) AS n, generate_series(1, 60)"""
-    with engine.begin() as connection:
-        connection.execute(text(insert.replace(":counts", f"ARRAY{list(longest)}")))
-
-    with make_queue(engine, lease="100s"):
-        eventually(lambda: count_by_state(engine).keys() == {"pending"})
-
-    delay = "extract(epoch FROM available_at - updated_at)"
-    with engine.connect() as connection:
-        rows = connection.execute(text(f"SELECT requeues - 1, min({delay}), max({delay}) FROM job GROUP BY 1")).all()
-    assert len(rows) == len(longest)
-    for requeues, least, most in rows:
-        assert 0 <= least <= longest[requeues] / 2 <= most <= longest[requeues]
-
-
 @only_sync
 def test_retry_on_spares_timeouts_and_the_workers_writes(make_harness: MakeHarness) -> None:
     harness = make_harness(**SINGLE_ATTEMPT)

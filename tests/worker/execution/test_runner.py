@@ -202,7 +202,6 @@ def test_unserializable_result_is_logged_and_job_is_done(
     assert "its result could not be stored: PayloadError: the result " in record.message
 
 
-@pytest.mark.extended
 def test_outcome_rejected_by_trigger_does_not_block_other_jobs(engine: Engine, make_queue: MakeQueue) -> None:
     with engine.begin() as connection:
         connection.execute(text(REJECT_DONE))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import os
 import signal
+import threading
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,8 @@ from sqlalchemy_brooq.db.sql.burst import jobs_left
 from tests.support.graphs import chain
 from tests.support.pool_app import burst, serving_pid, start, start_waiting, states, wait_for
 from tests.support.processes import is_alive
-from tests.support.queues import add_jobs, count_by_state
+from tests.support.queues import MakeQueue, add_jobs, count_by_state
+from tests.support.run_options import start_with
 from tests.support.schedules import run_sql
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -93,6 +95,22 @@ def lose_workers(engine: Engine, requeues: int) -> None:
     """Give all jobs an expired lease, after as many earlier *requeues*."""
     lease = "locked_by = 'gone', claimed_at = now(), locked_until = now()"
     run_sql(engine, f"UPDATE job SET state = 'processing', attempts = {requeues + 1}, requeues = {requeues}, {lease}")
+
+
+def test_burst_isolates_jobs_that_may_crash_it(engine: Engine, make_queue: MakeQueue) -> None:
+    crashing, *_ = add_jobs(engine, *(Job("t") for _ in range(4)))
+    lose_workers(engine, requeues=1)
+    run_sql(engine, "UPDATE job SET requeues = 2 WHERE id = :id", id=crashing)
+    queue, drained = make_queue(engine, lease="1h"), threading.Event()
+    claimed: list[int] = []
+    errors: list[str] = []
+    queue.register("t", lambda _: claimed.append(count_by_state(engine)["processing"]))
+
+    start_with(queue, burst=True, on_drained=drained.set, on_burst_error=errors.append)
+
+    assert drained.wait(WAIT_TIMEOUT)
+    assert (claimed, states(engine, [crashing])) == ([1, 1, 1], ["pending"])
+    assert [str(crashing) in error for error in errors] == [True]
 
 
 @pytest.mark.extended

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
+from collections import Counter
 from datetime import UTC, datetime, timedelta
 from typing import Any, cast
 
@@ -17,21 +19,25 @@ from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.queue import queue_state
 from sqlalchemy_brooq.states import CANCEL_PREFIX, CHANNEL
 from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.testing import fake_claim
 from sqlalchemy_brooq.worker.claiming.limits import LimitedTopics
 from sqlalchemy_brooq.worker.claiming.planner import ClaimPlanner
 from sqlalchemy_brooq.worker.execution.attempt import Attempt, Handler
 from sqlalchemy_brooq.worker.execution.eventloop import HandlerLoop
 from sqlalchemy_brooq.worker.execution.events import EventReporter
 from sqlalchemy_brooq.worker.execution.executor import Executor
+from sqlalchemy_brooq.worker.execution.retirement import Retirement
 from sqlalchemy_brooq.worker.execution.tracker import AttemptTracker
 from sqlalchemy_brooq.worker.services.dispatcher import Dispatcher
-from sqlalchemy_brooq.worker.services.leases import Heartbeat
+from sqlalchemy_brooq.worker.services.leases import REAP_DELAY_AFTER_OUTAGE, Heartbeat
 from sqlalchemy_brooq.worker.services.watchdog import Watchdog
 from sqlalchemy_brooq.worker.store import START, Backlog, DispatchResult, JobStore, ReapedJob, SearchResult
 from tests.support.catalogs import run_sql
 from tests.support.handlers import BlockingHandler
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements
+from tests.support.rows import insert_jobs
+from tests.support.run_options import start_with
 from tests.support.stores import claim as claim_jobs
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -42,9 +48,13 @@ CANCEL = (
 
 
 @pytest.mark.parametrize("kind", ["sync", pytest.param("async", marks=pytest.mark.extended)])
-def test_long_handler_keeps_lease(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+def test_long_handler_keeps_lease(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    # With frequent renewals, this lease leaves a busy machine as much time as SHORT_LEASE does.
+    monkeypatch.setattr("sqlalchemy_brooq.worker.services.leases.RENEWALS_PER_LEASE", 20)
     recorder = BlockingHandler()
-    queue = make_queue(engine, lease=SHORT_LEASE)
+    queue = make_queue(engine, lease="2.1s")
     job_id = recorder.run(engine, queue, kind)
 
     first = recorder.started[0].lease
@@ -81,6 +91,14 @@ def test_local_deadline_counts_from_before_the_renewal(engine: Engine, store: Jo
 
     lease = store.lease.total_seconds()
     assert started_at + lease <= attempt.lease_end <= sent_at[-1] + lease
+
+
+@pytest.mark.parametrize("remaining", [-1, 600])
+def test_attempt_starts_only_within_its_lease(remaining: float) -> None:
+    handler = Handler("t", print, HandlerOptions().resolve(brooq.Config()), is_async=False)
+
+    with fake_claim() as claim:
+        assert Attempt(claim, handler, lease_end=time.monotonic() + remaining).start() == (remaining > 0)
 
 
 def test_prefetched_job_does_not_start_after_its_lease_has_expired(
@@ -207,6 +225,101 @@ def test_stale_attempt_cannot_settle_next_attempt(engine: Engine, make_queue: Ma
     assert registry.get_sample_value("brooq_settle_total", {"topic": "t", "outcome": "done"}) in (None, 0)
 
 
+def test_job_that_finishes_during_an_outage_is_not_repeated(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The reaper reconnects before the dispatcher does, and finds an expired lease whose outcome is not written yet."""
+    monkeypatch.setattr(
+        "sqlalchemy_brooq.worker.services.leases.REAP_DELAY_AFTER_OUTAGE", 100 * REAP_DELAY_AFTER_OUTAGE
+    )
+    monkeypatch.setattr("sqlalchemy_brooq.db.connecting.MAX_RECONNECT_DELAY", 0.05)
+    caplog.set_level(logging.INFO)
+    disconnected: set[str] = set()
+    failures: Counter[str] = Counter()
+
+    @event.listens_for(engine, "before_cursor_execute")
+    def fail(*_: object) -> None:
+        if (service := threading.current_thread().name.removeprefix("brooq-")) in disconnected:
+            failures[service] += 1
+            raise ConnectionError
+
+    recorder = BlockingHandler()
+    job_id = recorder.run(engine, make_queue(engine, lease="10m"))
+    disconnected.update(["reaper", "dispatcher"])
+    eventually(lambda: failures["reaper"] and failures["dispatcher"])
+    recorder.release.set()
+    run_sql(engine, "UPDATE job SET locked_until = now()")
+
+    disconnected.remove("reaper")
+    eventually(lambda: "reaper recovered" in caplog.text)
+    failures.clear()
+    eventually(lambda: failures["dispatcher"] >= 3)
+    disconnected.remove("dispatcher")
+
+    eventually(all_settled(engine))
+    assert (len(recorder.started), job_row(engine, job_id)["requeues"]) == (1, 0)
+
+
+def test_outage_is_not_a_cancellation(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process of a handler that ignores a cancellation is replaced. An outage must not replace every process."""
+    monkeypatch.setattr(Heartbeat, "run_once", lambda _: 1.0)
+    recorder, retirement = BlockingHandler(interruptible=False), Retirement(request_replacement=lambda _: None)
+    add_jobs(engine, brooq.Job("t"))
+    queue = make_queue(engine, watchdog_grace="10ms")
+    queue.register("t", recorder.run_sync)
+    start_with(queue, retirement=retirement)
+    eventually(lambda: recorder.started)
+    worker = queue_state(queue).worker
+    assert worker is not None
+
+    (attempt,) = worker._tracker.all()
+    attempt.lease_end = time.monotonic()
+    eventually(lambda: worker.health().hung)
+    recorder.release.set()
+    queue.stop()
+
+    assert not retirement.has_begun
+
+
+def test_worker_applies_max_requeues(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_jobs(engine, "processing", requeues="1")
+    run_sql(engine, "UPDATE job SET locked_until = now()")
+    queue = make_queue(engine)
+    queue.register("t", lambda claim: None, max_requeues=1)
+
+    queue.start()
+
+    eventually(lambda: "processing" not in count_by_state(engine))
+    assert count_by_state(engine) == {"dead": 1}
+
+
+def test_jobs_of_an_exited_worker_are_requeued_at_once(engine: Engine, make_queue: MakeQueue) -> None:
+    insert_jobs(engine, "processing")
+    run_sql(engine, "UPDATE job SET locked_by = 'exited', locked_until = now() + interval '1 h'")
+
+    start_with(make_queue(engine), exited_workers=lambda: ["exited"])
+
+    eventually(lambda: count_by_state(engine) == {"pending": 1})
+
+
+def test_repeated_requeues_are_delayed(engine: Engine, make_queue: MakeQueue) -> None:
+    longest = {0: 0, 1: 100, 2: 200, 3: 400, 7: 3_600, 2**31 - 2: 3_600}
+    insert = """INSERT INTO job (topic, state, attempts, requeues, claimed_at, locked_by, locked_until)
+    SELECT 'other', 'processing', n + 1, n, now(), 'gone', now() FROM unnest(:counts) AS n, generate_series(1, 60)"""
+    with engine.begin() as connection:
+        connection.execute(text(insert.replace(":counts", f"ARRAY{list(longest)}")))
+
+    with make_queue(engine, lease="100s"):
+        eventually(lambda: count_by_state(engine).keys() == {"pending"})
+
+    delay = "extract(epoch FROM available_at - updated_at)"
+    with engine.connect() as connection:
+        rows = connection.execute(text(f"SELECT requeues - 1, min({delay}), max({delay}) FROM job GROUP BY 1")).all()
+    assert len(rows) == len(longest)
+    for requeues, least, most in rows:
+        assert 0 <= least <= longest[requeues] / 2 <= most <= longest[requeues]
+
+
 class FakeStore:
     """Loses the response to each claim, and counts orphan searches."""
 
@@ -280,7 +393,6 @@ def test_locked_row_does_not_delay_other_jobs(engine: Engine, make_queue: MakeQu
     assert {job_row(engine, job_id)["attempts"] for job_id in ids} == {1}
 
 
-@pytest.mark.extended
 def test_outcome_is_written_after_row_is_unlocked(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine)

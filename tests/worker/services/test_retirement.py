@@ -10,10 +10,14 @@ import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.worker.execution.retirement import Retirement
 from tests.support.commands import invoke_json
+from tests.support.handlers import BlockingHandler
 from tests.support.pool_app import serving_pid, start, start_waiting, states, wait_for
 from tests.support.processes import ROOT, is_alive
-from tests.support.queues import add_jobs
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.recording import await_statements
+from tests.support.run_options import start_with
 from tests.support.schedules import run_sql
 from tests.support.supervised_app import health, metrics
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
@@ -43,6 +47,22 @@ def test_stuck_handler_retires_its_process(engine: Engine) -> None:
         assert "child.wait()" in worker.err.partition("stuck: ")[0]  # in the warning at attempt_timeout
         eventually(lambda: not is_alive(int(Path("child").read_text())))
         assert worker.end() == 0
+
+
+def test_stuck_job_is_not_retried_beside_its_handler(engine: Engine, make_queue: MakeQueue) -> None:
+    recorder, retirement = BlockingHandler(interruptible=False), Retirement(request_replacement=lambda _: None)
+    (job_id,) = add_jobs(engine, Job("t"))
+    queue = make_queue(engine)
+    queue.register("t", recorder.run_sync, attempt_timeout="100ms", max_execution_timeout="100ms")
+    start_with(queue, retirement=retirement)
+
+    eventually(lambda: retirement.has_stuck_handler)
+    await_statements(engine, "requeue_limit", 2)
+    state = job_row(engine, job_id)["state"]
+    recorder.release.set()
+
+    assert state == "processing"
+    wait_for(engine, job_id, "failed")
 
 
 @pytest.mark.extended
@@ -130,6 +150,20 @@ def test_crash_says_where_and_is_counted(engine: Engine) -> None:
         assert metrics(worker)["brooq_process_restarts_total"] == 1
         eventually(lambda: "process_start_time_seconds" in metrics(worker))  # without a label
         assert health(worker)[1]["worker"] == job_row(engine, job_id)["locked_by"]
+
+
+def test_worker_that_follows_a_crash_starts_one_job_at_a_time(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.worker.execution.executor.SLOW_START", 3_600)
+    add_jobs(engine, *(Job("t") for _ in range(3)))
+    queue, claimed = make_queue(engine), []
+    queue.register("t", lambda _: claimed.append(count_by_state(engine)["processing"]))
+
+    start_with(queue, exited_workers=lambda: ["crashed"])
+
+    eventually(all_settled(engine))
+    assert claimed == [1, 1, 1]
 
 
 @pytest.mark.extended

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+import psycopg
 import pytest
 from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import DataError
@@ -15,9 +16,11 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.worker.claiming.search import FOLLOW_UP_DELAY
+from tests.support.catalogs import run_sql
 from tests.support.entry_points import create_job_in_state
 from tests.support.queues import MakeQueue
 from tests.support.recording import Notifications, capture_commits, committed_jobs
+from tests.support.waiting import WAIT_TIMEOUT
 
 Enqueue = Callable[[Job], Any]
 
@@ -64,6 +67,22 @@ def test_scheduled_job_is_not_notified(enqueue: Enqueue, notifications: Notifica
     enqueue(Job("overdue", available_at=datetime.now(UTC)))
 
     assert notifications() == ["soon", "overdue"]
+
+
+def test_channel_is_that_of_the_schema(engine: Engine) -> None:
+    """The notification is sent after the commit, when the ``search_path`` no longer leads to the table."""
+    run_sql(engine, "CREATE SCHEMA shop; ALTER TABLE job SET SCHEMA shop")
+    conninfo = engine.url.set(drivername="postgresql").render_as_string(hide_password=False)
+    with psycopg.connect(conninfo, autocommit=True) as listener:
+        listener.execute('LISTEN brooq; LISTEN "brooq.shop"')
+
+        with Session(engine) as session, session.begin():
+            session.execute(text("SET LOCAL search_path = shop"))
+            session.add(Job("t"))
+
+        (notification,) = listener.notifies(timeout=WAIT_TIMEOUT, stop_after=1)
+
+    assert (notification.channel, notification.payload) == ("brooq.shop", "t")
 
 
 def test_topic_is_notified_again_after_throttle_interval(
