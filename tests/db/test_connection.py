@@ -117,7 +117,14 @@ def test_connection_to_a_read_only_server_is_replaced(connection: PrivateConnect
     assert connection.fetch_all(text("SHOW transaction_read_only"), {}, timeout=TIMEOUT) == [("off",)]
 
 
-@pytest.mark.parametrize("name", ["connect", "engine_connect", "begin"])
+@pytest.mark.parametrize(
+    "name",
+    [
+        "connect",
+        pytest.param("engine_connect", marks=pytest.mark.extended),
+        pytest.param("begin", marks=pytest.mark.extended),
+    ],
+)
 def test_connection_is_closed_if_its_setup_fails(database_url: URL, name: str) -> None:
     def fail(*_: object) -> None:
         raise RuntimeError("no application context")
@@ -138,8 +145,16 @@ def test_connection_is_closed_if_its_setup_fails(database_url: URL, name: str) -
     ("error_class", "text"),
     [
         (psycopg.errors.AdminShutdown, "FATAL:  die Verbindung wird auf Anweisung des Administrators abgebrochen"),
-        (psycopg.errors.TooManyConnections, "FATAL:  tut mir leid, schon zu viele Verbindungen"),
-        (psycopg.errors.InternalError_, "FATAL:  Unable to check out process from the pool due to timeout"),
+        pytest.param(
+            psycopg.errors.TooManyConnections,
+            "FATAL:  tut mir leid, schon zu viele Verbindungen",
+            marks=pytest.mark.extended,
+        ),
+        pytest.param(
+            psycopg.errors.InternalError_,
+            "FATAL:  Unable to check out process from the pool due to timeout",
+            marks=pytest.mark.extended,
+        ),
     ],
 )
 def test_wait_retries_by_sqlstate_in_any_language(

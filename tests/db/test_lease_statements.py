@@ -55,6 +55,7 @@ def test_job_is_dead_after_max_requeues(engine: Engine, store: JobStore) -> None
         assert job.last_error == "lease expired 3 times"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("max_requeues", "final"), [({}, ("pending", None)), ({"t": 5}, ("dead", "lease expired 2147483648 times"))]
 )
@@ -85,6 +86,7 @@ def test_max_requeues_applies_only_to_its_topic(engine: Engine, store: JobStore)
     assert state(engine, job_id) == "pending"
 
 
+@pytest.mark.extended
 def test_reap_respects_batch_size(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, *(Job("t") for _ in range(5)))
     claim(store, 5)
@@ -141,6 +143,7 @@ def test_reap_writes_only_requeue_columns(engine: Engine, store: JobStore) -> No
     assert reaped == ReapedJob(job_id, "t", 1, after["requeues"], JobState.PENDING, "w1")
 
 
+@pytest.mark.extended
 def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     run(engine, "UPDATE job SET requeues = 2")
@@ -154,6 +157,7 @@ def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
     assert reaped.state is JobState.DEAD
 
 
+@pytest.mark.extended
 def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqscan_store: JobStore) -> None:
     first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
@@ -167,6 +171,7 @@ def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqsc
     assert reaped == [third, first, second]
 
 
+@pytest.mark.extended
 def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
     jobs = _, target, _ = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
@@ -177,7 +182,16 @@ def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
         assert [job.id for job in connection.execute(leases_sql.reap(leases_sql.ONE_JOB), reap_parameters)] == [target]
 
 
-@pytest.mark.parametrize("state", ["pending", "failed", "done", "dead", "canceled"])
+@pytest.mark.parametrize(
+    "state",
+    [
+        "pending",
+        pytest.param("failed", marks=pytest.mark.extended),
+        "done",
+        pytest.param("dead", marks=pytest.mark.extended),
+        pytest.param("canceled", marks=pytest.mark.extended),
+    ],
+)
 def test_reap_ignores_jobs_that_are_not_running(engine: Engine, store: JobStore, state: str) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     claim(store)

@@ -45,6 +45,7 @@ def test_migrated_table_matches_model(empty_engine: Engine) -> None:
     assert len(expected["indexes"]) == len(metadata.tables["job"].indexes) + 1
 
 
+@pytest.mark.extended
 def test_offline_sql_matches_model(empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
 
@@ -55,6 +56,7 @@ def test_offline_sql_matches_model(empty_engine: Engine) -> None:
         assert catalog(connection) == expected
 
 
+@pytest.mark.extended
 def test_naming_convention_is_ignored(empty_engine: Engine) -> None:
     expected = models_catalog(empty_engine)
     options = {"target_metadata": MetaData(naming_convention=CONVENTION)}

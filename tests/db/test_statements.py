@@ -58,6 +58,7 @@ def test_claim_orders_by_priority_time_and_id(engine: Engine, store: JobStore) -
     assert [job.id for job in claims] == [job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))]
 
 
+@pytest.mark.extended
 def test_higher_priority_fills_slots_first(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, *(Job("a", n, priority=1) for n in range(10)), *(Job("b", n) for n in range(10)))
 
@@ -108,6 +109,7 @@ def test_claim_and_settle_ignore_key_share_lock(engine: Engine, store: JobStore)
     assert state(engine, job_id) == "done"
 
 
+@pytest.mark.extended
 def test_one_statement_settles_and_claims(engine: Engine, store: JobStore) -> None:
     first, second = add_jobs(engine, Job("t"), Job("t"))
     (job,) = claim(store, 1)
@@ -118,6 +120,7 @@ def test_one_statement_settles_and_claims(engine: Engine, store: JobStore) -> No
     assert (state(engine, first), state(engine, second)) == ("done", "processing")
 
 
+@pytest.mark.extended
 def test_unwritten_outcomes_are_reported_without_claims(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, Job("t"), Job("t"))
     job, other = claim(store, 2)
@@ -128,7 +131,16 @@ def test_unwritten_outcomes_are_reported_without_claims(engine: Engine, store: J
     assert (result.unwritten, result.claims) == ([0], [])
 
 
-@pytest.mark.parametrize("event", [Event.DONE, Event.FAILED, Event.DEAD, Event.CANCELED, Event.REQUEUED])
+@pytest.mark.parametrize(
+    "event",
+    [
+        Event.DONE,
+        pytest.param(Event.FAILED, marks=pytest.mark.extended),
+        pytest.param(Event.DEAD, marks=pytest.mark.extended),
+        pytest.param(Event.CANCELED, marks=pytest.mark.extended),
+        pytest.param(Event.REQUEUED, marks=pytest.mark.extended),
+    ],
+)
 def test_stale_claim_of_same_worker_writes_nothing(engine: Engine, store: JobStore, event: Event) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     (stale,) = claim(store)
@@ -145,6 +157,7 @@ def test_stale_claim_of_same_worker_writes_nothing(engine: Engine, store: JobSto
     assert list(store.still_owned([stale, current])) == [False, True]
 
 
+@pytest.mark.extended
 def test_refunded_attempt_gets_new_fence(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, Job("t"))
     (first,) = claim(store)
@@ -155,7 +168,10 @@ def test_refunded_attempt_gets_new_fence(engine: Engine, store: JobStore) -> Non
     assert store.settle_and_claim([Settlement(first, DONE)], None).unwritten == [0]
 
 
-@pytest.mark.parametrize("final", ["done", "dead", "canceled"])
+@pytest.mark.parametrize(
+    "final",
+    ["done", pytest.param("dead", marks=pytest.mark.extended), pytest.param("canceled", marks=pytest.mark.extended)],
+)
 def test_settle_never_overwrites_terminal_state(engine: Engine, store: JobStore, final: str) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     (job,) = claim(store)
@@ -206,6 +222,7 @@ def test_claim_counts_attempt_and_writes_lease(engine: Engine, store: JobStore) 
     assert (job.claimed_at, job.lease) == (after["claimed_at"], ("w1", after["locked_until"]))
 
 
+@pytest.mark.extended
 def test_attempts_do_not_overflow(engine: Engine, store: JobStore) -> None:
     full, nearly = add_jobs(engine, Job("t"), Job("t"))
     run(engine, "UPDATE job SET attempts = CASE id WHEN :full THEN 2147483647 ELSE 2147483646 END", full=full)
@@ -252,6 +269,7 @@ def test_outcome_writes_only_its_columns(
     assert [job_row(engine, other.id)["state"] for other in others] == ["done"] * len(others)
 
 
+@pytest.mark.extended
 def test_refund_stops_at_zero(engine: Engine, store: JobStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     (job,) = claim(store)
@@ -262,6 +280,7 @@ def test_refund_stops_at_zero(engine: Engine, store: JobStore) -> None:
     assert (job_row(engine, job_id)["state"], job_row(engine, job_id)["attempts"]) == ("pending", 0)
 
 
+@pytest.mark.extended
 def test_outcome_without_result_keeps_result(engine: Engine, store: JobStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     (job,) = claim(store)
@@ -305,6 +324,7 @@ def test_claim_status_ignores_later_claims(engine: Engine, store: JobStore) -> N
     ]
 
 
+@pytest.mark.extended
 def test_claim_status_distinguishes_simultaneous_claims(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, *(Job("t") for _ in range(9)))
     job, *others = claim(store)
@@ -315,6 +335,7 @@ def test_claim_status_distinguishes_simultaneous_claims(engine: Engine, store: J
     assert store.claim_statuses([job]) == [ClaimStatus(True, JobState.PROCESSING)]
 
 
+@pytest.mark.extended
 def test_fence_distinguishes_simultaneous_claims(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, Job("t"), Job("t"))
     job, other = claim(store)
@@ -359,7 +380,7 @@ def test_claim_resumes_from_cursor(engine: Engine, store: JobStore) -> None:
     assert [job.id for job in claimed(10)] == [first]
 
 
-@pytest.mark.parametrize("others", [0, claim_sql.SAMPLE_SIZE])
+@pytest.mark.parametrize("others", [0, pytest.param(claim_sql.SAMPLE_SIZE, marks=pytest.mark.extended)])
 def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine, store: JobStore, others: int) -> None:
     add_jobs(engine, *(Job("unserved") for _ in range(others)), Job("unserved", priority=1))
     first, _, urgent, ancient = add_jobs(engine, Job("a"), Job("a"), Job("a", priority=2), Job("b"))
@@ -383,6 +404,7 @@ def test_search_finds_first_ready_job_of_each_topic_and_priority(engine: Engine,
     assert ancient in [job.id for job in store.settle_and_claim((), order.request(10)).claims]
 
 
+@pytest.mark.extended
 def test_fence_ignores_session_time_zone(engine: Engine, make_store: MakeStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     (job,) = claim(make_store("-c timezone=Asia/Tokyo"))
@@ -393,6 +415,7 @@ def test_fence_ignores_session_time_zone(engine: Engine, make_store: MakeStore) 
     assert job_row(engine, job_id)["state"] == "done"
 
 
+@pytest.mark.extended
 def test_claim_order_does_not_depend_on_indexes(engine: Engine, seqscan_store: JobStore) -> None:
     jobs = [Job("t", n) for n in range(6)]
     add_jobs(engine, *reversed(jobs))
@@ -403,12 +426,14 @@ def test_claim_order_does_not_depend_on_indexes(engine: Engine, seqscan_store: J
     assert claimed == [4, 5, 2, 3, 0, 1]
 
 
+@pytest.mark.extended
 def test_topics_share_slots(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, *(Job("a") for _ in range(10)), *(Job("b") for _ in range(10)))
 
     assert Counter(job.topic for job in claim(store, 4, "a b")) == {"a": 2, "b": 2}
 
 
+@pytest.mark.extended
 def test_job_available_at_minus_infinity_is_claimed(engine: Engine, store: JobStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     run(engine, "UPDATE job SET available_at = '-infinity'")

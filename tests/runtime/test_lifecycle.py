@@ -189,6 +189,7 @@ def test_run_requires_main_thread(engine: Engine, make_queue: MakeQueue) -> None
     assert "main thread" in str(errors[0])
 
 
+@pytest.mark.extended
 def test_stop_from_another_thread_ends_run(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     queue.register("t", lambda claim: None)

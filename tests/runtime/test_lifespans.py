@@ -163,6 +163,7 @@ def test_password_in_an_error_is_not_logged(queue: brooq.Queue, caplog: pytest.L
     assert word not in caplog.text
 
 
+@pytest.mark.extended
 def test_close_after_the_loop_has_ended(queue: brooq.Queue) -> None:
     events = []
 

@@ -51,6 +51,7 @@ def test_any_worker_cancels_expired_jobs(
     assert job_row(engine, rejected)["state"] == "pending"
 
 
+@pytest.mark.extended
 def test_expiry_applies_to_retries(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
     queue, job = make_queue(engine), brooq.Job("t", expires="90m")
     queue.handler("t", backoff=["1h"])(raiser(OSError()))

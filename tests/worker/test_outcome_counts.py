@@ -19,6 +19,7 @@ from tests.support.sync_async import MakeHarness, write_effect
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 
+@pytest.mark.extended
 def test_job_canceled_while_prefetched_has_no_effect(make_harness: MakeHarness) -> None:
     harness = make_harness(workers=1, prefetch=5)
     running, resume = threading.Event(), threading.Event()

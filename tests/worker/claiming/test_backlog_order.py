@@ -158,7 +158,16 @@ def test_slots_that_a_higher_priority_leaves_are_divided() -> None:
     assert Worker(5).add("a", "b").add("urgent", jobs=1, priority=1).fill() == {"urgent": 1, "a": 2, "b": 2}
 
 
-@pytest.mark.parametrize(("slots", "slow_tasks"), [(1, 1), (2, 1), (2, 3), (8, 1), (8, 3)])
+@pytest.mark.parametrize(
+    ("slots", "slow_tasks"),
+    [
+        (1, 1),
+        pytest.param(2, 1, marks=pytest.mark.extended),
+        pytest.param(2, 3, marks=pytest.mark.extended),
+        pytest.param(8, 1, marks=pytest.mark.extended),
+        pytest.param(8, 3, marks=pytest.mark.extended),
+    ],
+)
 @pytest.mark.parametrize("limited", [(), pytest.param(("slow.0", "quick"), marks=pytest.mark.extended)], ids=str)
 def test_quick_and_slow_tasks_get_equal_slot_time(slots: int, slow_tasks: int, limited: tuple[str, ...]) -> None:
     slow = [f"slow.{number}" for number in range(slow_tasks)]

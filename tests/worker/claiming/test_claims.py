@@ -93,6 +93,7 @@ def test_jobs_of_one_transaction_run_in_creation_order(
     assert seen == list(range(50))
 
 
+@pytest.mark.extended
 def test_higher_priority_runs_first(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", n % 5 - 2, priority=n % 5 - 2) for n in range(25)))
     seen: list[int] = []

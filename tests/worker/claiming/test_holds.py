@@ -50,7 +50,11 @@ def test_each_key_has_its_own_rate(
 @pytest.mark.usefixtures("no_reclaims")
 @pytest.mark.parametrize(
     ("hold", "options"),
-    [("key", KEYED), ("topic", {}), pytest.param("topic", KEYED, marks=pytest.mark.extended)],
+    [
+        ("key", KEYED),
+        pytest.param("topic", {}, marks=pytest.mark.extended),
+        pytest.param("topic", KEYED, marks=pytest.mark.extended),
+    ],
     ids=str,
 )
 def test_jobs_start_when_the_hold_ends(engine: Engine, start: Start, hold: str, options: dict[str, Any]) -> None:

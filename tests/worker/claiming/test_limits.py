@@ -36,7 +36,7 @@ SHARED_LIMITS: Final[list[dict[str, Any]]] = [{"global_concurrency": 1}, {"key_c
     ("options", "running"),
     [
         pytest.param({"local_concurrency": 2}, 4, marks=pytest.mark.extended),
-        ({"global_concurrency": 3}, 3),
+        pytest.param({"global_concurrency": 3}, 3, marks=pytest.mark.extended),
         ({"key_concurrency": 2}, 6),
         pytest.param({"fifo": True}, 3, marks=pytest.mark.extended),
         pytest.param(

@@ -22,8 +22,8 @@ RATE: Final = {"rate_limit": "100000/s"}
 FIFO: Final = {"fifo": True}
 OTHER_LIMITS: Final = [{"local_concurrency": 5}, {"global_concurrency": 5}, {"key_concurrency": 5}, {}]
 LIMITS: Final = [
-    *(pytest.param(each, {}) for each in (RATE, FIFO)),
-    *(pytest.param(each, {}, marks=pytest.mark.extended) for each in OTHER_LIMITS),
+    pytest.param(RATE, {}),
+    *(pytest.param(each, {}, marks=pytest.mark.extended) for each in (FIFO, *OTHER_LIMITS)),
     *(pytest.param(each, FIFO, marks=pytest.mark.extended) for each in (RATE, *OTHER_LIMITS)),
 ]
 
@@ -59,6 +59,7 @@ def test_limit_does_not_change_a_priority(
     assert [claim.priority for claim in ran] == priorities
 
 
+@pytest.mark.extended
 def test_limit_does_not_change_a_priority_in_drain(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     ran = serve(queue, t=FIFO, u={})
@@ -69,6 +70,7 @@ def test_limit_does_not_change_a_priority_in_drain(engine: Engine, make_queue: M
     assert [claim.priority for claim in ran] == [n for n in (2, 1, 0, -1, -2) for _ in range(3)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [FIFO, pytest.param({"local_concurrency": 1}, marks=pytest.mark.extended)], ids=str)
 def test_urgent_limited_topic_keeps_its_slot_and_leaves_the_others(
     engine: Engine, start: Start, options: dict[str, Any]
@@ -83,6 +85,7 @@ def test_urgent_limited_topic_keeps_its_slot_and_leaves_the_others(
     assert (topics[0], topics[:10].count("plain")) == ("t", 2)
 
 
+@pytest.mark.extended
 def test_urgent_topic_keeps_the_slots_while_another_worker_claims(
     engine: Engine, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -100,7 +103,7 @@ def test_urgent_topic_keeps_the_slots_while_another_worker_claims(
 
 @pytest.mark.parametrize(
     ("topic", "key"),
-    [("b", "oldest"), ("c", None), *(pytest.param(*each, marks=pytest.mark.extended) for each in ("ax", ("b", None)))],
+    [("b", "oldest"), *(pytest.param(*each, marks=pytest.mark.extended) for each in (("c", None), "ax", ("b", None)))],
 )
 def test_new_worker_starts_with_the_oldest_job(
     engine: Engine, make_queue: MakeQueue, topic: str, key: str | None
@@ -125,6 +128,7 @@ def block_keys(engine: Engine, count: int, cause: str) -> None:
     insert_jobs(engine, "pending", count=count, concurrency_key=key, created_at="now()")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cause", ["hold", pytest.param("retry", marks=pytest.mark.extended)])
 def test_busy_key_does_not_wait_for_walks_over_blocked_keys(
     engine: Engine, start: Start, release: threading.Event, monkeypatch: pytest.MonkeyPatch, cause: str

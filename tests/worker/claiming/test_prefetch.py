@@ -66,6 +66,7 @@ def test_invalid_setting(value: Any) -> None:
         brooq.Config(prefetch=value)
 
 
+@pytest.mark.extended
 def test_one_slower_topic_does_not_end_prefetching() -> None:
     prefetch = AutoPrefetch(SLOTS)
     run_times = {"slower": 0.03, **{f"t{number}": 0.0002 for number in range(199)}}

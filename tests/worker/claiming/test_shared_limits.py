@@ -66,7 +66,14 @@ def claimed(engine: Engine) -> str:
 def do_nothing(claim: brooq.Claim) -> None: ...
 
 
-@pytest.mark.parametrize("option", ["global_concurrency", "local_concurrency", "key_concurrency"])
+@pytest.mark.parametrize(
+    "option",
+    [
+        "global_concurrency",
+        pytest.param("local_concurrency", marks=extended),
+        pytest.param("key_concurrency", marks=extended),
+    ],
+)
 def test_concurrency_counts_all_members(engine: Engine, make_queue: MakeQueue, handlers: Handlers, option: str) -> None:
     member = {"limit": brooq.Limit("crm", **dict[str, Any]({option: 2}))}
     add(engine, "a", 4, concurrency_key="k")
@@ -81,7 +88,7 @@ def test_concurrency_counts_all_members(engine: Engine, make_queue: MakeQueue, h
     wait_for_states(engine, done=8)
 
 
-@pytest.mark.parametrize("option", ["rate_limit", "key_rate_limit"])
+@pytest.mark.parametrize("option", ["rate_limit", pytest.param("key_rate_limit", marks=extended)])
 def test_rate_counts_all_members(engine: Engine, start_pool: StartPool, option: str) -> None:
     limit = brooq.Limit("crm", **dict[str, Any]({option: "15/s"}))
     add_jobs(engine, *numbered("ab" * 4))
@@ -94,7 +101,7 @@ def test_rate_counts_all_members(engine: Engine, start_pool: StartPool, option: 
 
 
 @pytest.mark.parametrize("pools", [["abc"], pytest.param(["ab", "c"], marks=extended)], ids=str)
-@pytest.mark.parametrize("key", ["k", None])
+@pytest.mark.parametrize("key", ["k", pytest.param(None, marks=extended)])
 def test_jobs_of_a_key_run_in_order_across_members(
     engine: Engine, start_pool: StartPool, pools: list[str], key: str | None
 ) -> None:
@@ -107,6 +114,7 @@ def test_jobs_of_a_key_run_in_order_across_members(
     assert (claimed(engine), LeaseLog(engine, *"abc").peak()) == ("cabbac", 1)
 
 
+@extended
 @pytest.mark.parametrize("key", ["k", pytest.param(None, marks=extended)])
 @pytest.mark.parametrize(
     "cause",
@@ -135,6 +143,7 @@ def test_earlier_job_of_a_sibling_blocks_its_key(
     eventually(lambda: claimed(engine) == "bb")
 
 
+@extended
 @pytest.mark.parametrize(
     "limit", [ONE_AT_A_TIME, pytest.param(brooq.Limit("crm", rate_limit="10/s"), marks=extended)], ids=str
 )
@@ -189,6 +198,7 @@ def test_worker_that_polls_gives_way_until_the_other_has_checked(
     eventually(lambda: longest_pause() >= 1.0)
 
 
+@extended
 def test_blocked_member_leaves_its_slot_to_a_sibling_first(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine, workers=1)
     for topic in "abc":
@@ -209,6 +219,7 @@ def await_idle(engine: Engine) -> bool:
     return claimed(engine) == before
 
 
+@extended
 def test_own_limits_and_override_of_a_member_apply_in_addition(
     engine: Engine, session: Session, make_queue: MakeQueue, handlers: Handlers
 ) -> None:
@@ -262,7 +273,11 @@ def test_limit_may_have_the_name_of_a_member(
 
 @pytest.mark.parametrize(
     ("limit", "hold", "runs"),
-    [(FIFO, "key", ["other"]), (ONE_AT_A_TIME, "topic", []), (ONE_AT_A_TIME, "key", ["k", "other"])],
+    [
+        pytest.param(FIFO, "key", ["other"], marks=extended),
+        (ONE_AT_A_TIME, "topic", []),
+        pytest.param(ONE_AT_A_TIME, "key", ["k", "other"], marks=extended),
+    ],
     ids=["key", "topic", "key without a limit"],
 )
 def test_hold_applies_to_every_member(
@@ -284,6 +299,7 @@ def test_hold_applies_to_every_member(
     wait_for_states(engine, done=2, canceled=1)
 
 
+@extended
 def test_members_count_as_one_task_for_slots(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
     member = {"limit": brooq.Limit("crm", global_concurrency=50)}
     for topic in ("a", "b", "plain"):
@@ -294,6 +310,7 @@ def test_members_count_as_one_task_for_slots(engine: Engine, make_queue: MakeQue
     handlers.assert_stay_at(engine, a=1, b=1, plain=2)
 
 
+@extended
 def test_sibling_of_an_overdue_task_gets_no_spare_slot(
     engine: Engine, make_queue: MakeQueue, handlers: Handlers
 ) -> None:
@@ -309,6 +326,7 @@ def test_sibling_of_an_overdue_task_gets_no_spare_slot(
     handlers.wait_for(a=2, plain=1)
 
 
+@extended
 def test_burst_does_not_wait_behind_a_sibling_that_it_does_not_serve(engine: Engine, make_queue: MakeQueue) -> None:
     queue = make_queue(engine)
     for topic in "abc":

@@ -30,7 +30,7 @@ def count_jobs(engine: Engine, state: str) -> dict[str, int]:
     ("report", "email"),
     [
         ({}, {}),
-        ({"global_concurrency": 50}, {}),
+        pytest.param({"global_concurrency": 50}, {}, marks=extended),
         pytest.param({}, {"global_concurrency": 50}, marks=extended),
         pytest.param({"key_concurrency": 50}, {"local_concurrency": 50}, marks=extended),
     ],
@@ -51,6 +51,7 @@ def test_slow_task_keeps_to_its_share_until_the_others_are_done(
     assert (len(reports_seen), max(reports_seen)) == (30, 1)
 
 
+@extended
 def test_free_slot_goes_to_the_task_that_holds_the_fewest(
     engine: Engine, make_queue: MakeQueue, handlers: Handlers
 ) -> None:
@@ -65,7 +66,7 @@ def test_free_slot_goes_to_the_task_that_holds_the_fewest(
         handlers.wait_for(report=4 - emails, email=emails)
 
 
-@pytest.mark.parametrize("prefetch", ["auto", pytest.param(0, marks=extended), 4])
+@pytest.mark.parametrize("prefetch", ["auto", pytest.param(0, marks=extended), pytest.param(4, marks=extended)])
 def test_other_tasks_get_one_spare_slot_beside_an_overdue_handler(
     engine: Engine, make_queue: MakeQueue, handlers: Handlers, prefetch: Any
 ) -> None:
@@ -85,6 +86,7 @@ def test_other_tasks_get_one_spare_slot_beside_an_overdue_handler(
     handlers.wait_for(hang=2, email=1)
 
 
+@extended
 def test_overdue_task_still_gets_the_ordinary_slots(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
     add(engine, "hang")
     add(engine, "email", 9)
@@ -130,6 +132,7 @@ def test_overdue_task_is_not_prefetched_again_and_again(
     assert len(LeaseLog(engine).claims) < 110
 
 
+@extended
 def test_canceled_handler_is_overdue(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
     first, _ = add(engine, "report", 2)
     handlers.start(make_queue(engine, workers=2, poll_interval="1h"), report={}, email={})
@@ -153,6 +156,7 @@ def test_single_slot_has_no_spare(engine: Engine, make_queue: MakeQueue, handler
     handlers.assert_stay_at(engine, hang=1)
 
 
+@extended
 def test_spare_slot_needs_a_connection_in_the_pool(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
     small = create_engine(engine.url, pool_size=1, max_overflow=1)
     add(engine, "hang", 2)

@@ -101,6 +101,7 @@ def test_attempt_starts_only_within_its_lease(remaining: float) -> None:
         assert Attempt(claim, handler, lease_end=time.monotonic() + remaining).start() == (remaining > 0)
 
 
+@pytest.mark.extended
 def test_prefetched_job_does_not_start_after_its_lease_has_expired(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -161,6 +162,7 @@ def test_remote_cancel_is_detected_before_next_renewal(engine: Engine, make_queu
     assert isinstance(cause, brooq.LeaseLost)
 
 
+@pytest.mark.extended
 def test_heartbeat_detects_raw_sql_cancel(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()
     queue = make_queue(engine, lease=SHORT_LEASE, wakeup="poll")
@@ -176,6 +178,7 @@ def test_heartbeat_detects_raw_sql_cancel(engine: Engine, make_queue: MakeQueue)
         assert connection.scalar(text("SELECT now() + interval '500 ms'")) < row["locked_until"]
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("engine_kind")
 def test_lease_is_lost_when_renewals_fail(engine: Engine, make_queue: MakeQueue) -> None:
     recorder = BlockingHandler()

@@ -109,6 +109,7 @@ def test_hung_slots_are_busy_with_and_without_a_lease(
     eventually(lambda: slots() == [(0, 0)])
 
 
+@pytest.mark.extended
 def test_job_in_the_spare_slot_is_shown(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(presence, "CHECK_INTERVAL", 0.05)
     release, api = threading.Event(), ApiClient(engine)
@@ -138,7 +139,8 @@ def test_job_in_the_spare_slot_is_shown(engine: Engine, make_queue: MakeQueue, m
     eventually(lambda: slots() == [(0, 0)])
 
 
-@pytest.mark.parametrize("cause", ["timeout", pytest.param("cancellation", marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("cause", ["timeout", "cancellation"])
 def test_overdue_handler_is_shown_before_it_affects_the_health(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
@@ -169,6 +171,7 @@ def test_overdue_handler_is_shown_before_it_affects_the_health(
     eventually(lambda: not top_warnings(engine))
 
 
+@pytest.mark.extended
 def test_blocked_event_loop_is_shown(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(presence, "CHECK_INTERVAL", 0.05)
     monkeypatch.setattr(loopmonitor, "BLOCKED_AFTER", 0.2)

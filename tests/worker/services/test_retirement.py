@@ -25,6 +25,7 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 pytestmark = pytest.mark.usefixtures("pool_app")
 
 
+@pytest.mark.extended
 def test_stuck_handler_retires_its_process(engine: Engine) -> None:
     with start(engine, "--shutdown-grace=0s", QUEUE_WATCHDOG_GRACE="100ms", QUEUE_ATTEMPT_TIMEOUT="4m") as worker:
         neighbour, pid = start_waiting(engine, "neighbour")
@@ -194,6 +195,7 @@ def test_all_slots_are_used_soon_after_a_crash(engine: Engine) -> None:
         eventually(lambda: states(engine, jobs) == ["processing", "processing"])
 
 
+@pytest.mark.extended
 def test_workers_load_the_sitecustomize_of_the_command(engine: Engine, tmp_path: Path) -> None:
     hooks = tmp_path / "hooks"
     hooks.mkdir()
