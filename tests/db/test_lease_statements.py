@@ -5,9 +5,10 @@ from __future__ import annotations
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.orm import Session
 
+from sqlalchemy_brooq.db.private import PrivateConnection
 from sqlalchemy_brooq.db.sql import leases as leases_sql
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.models.outcomes import SUCCESS, Outcome
@@ -54,6 +55,7 @@ def test_job_is_dead_after_max_requeues(engine: Engine, store: JobStore) -> None
         assert job.last_error == "lease expired 3 times"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("max_requeues", "final"), [({}, ("pending", None)), ({"t": 5}, ("dead", "lease expired 2147483648 times"))]
 )
@@ -84,6 +86,7 @@ def test_max_requeues_applies_only_to_its_topic(engine: Engine, store: JobStore)
     assert state(engine, job_id) == "pending"
 
 
+@pytest.mark.extended
 def test_reap_respects_batch_size(engine: Engine, store: JobStore) -> None:
     add_jobs(engine, *(Job("t") for _ in range(5)))
     claim(store, 5)
@@ -140,6 +143,7 @@ def test_reap_writes_only_requeue_columns(engine: Engine, store: JobStore) -> No
     assert reaped == ReapedJob(job_id, "t", 1, after["requeues"], JobState.PENDING, "w1")
 
 
+@pytest.mark.extended
 def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     run(engine, "UPDATE job SET requeues = 2")
@@ -153,6 +157,7 @@ def test_poisoned_job_keeps_lease(engine: Engine, store: JobStore) -> None:
     assert reaped.state is JobState.DEAD
 
 
+@pytest.mark.extended
 def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqscan_store: JobStore) -> None:
     first, second, third = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
@@ -166,6 +171,7 @@ def test_reap_takes_earliest_expiry_first(engine: Engine, store: JobStore, seqsc
     assert reaped == [third, first, second]
 
 
+@pytest.mark.extended
 def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
     jobs = _, target, _ = add_jobs(engine, Job("t"), Job("t"), Job("t"))
     claim(store)
@@ -176,7 +182,16 @@ def test_reap_one_takes_only_given_job(engine: Engine, store: JobStore) -> None:
         assert [job.id for job in connection.execute(leases_sql.reap(leases_sql.ONE_JOB), reap_parameters)] == [target]
 
 
-@pytest.mark.parametrize("state", ["pending", "failed", "done", "dead", "canceled"])
+@pytest.mark.parametrize(
+    "state",
+    [
+        "pending",
+        pytest.param("failed", marks=pytest.mark.extended),
+        "done",
+        pytest.param("dead", marks=pytest.mark.extended),
+        pytest.param("canceled", marks=pytest.mark.extended),
+    ],
+)
 def test_reap_ignores_jobs_that_are_not_running(engine: Engine, store: JobStore, state: str) -> None:
     (job_id,) = add_jobs(engine, Job("t"))
     claim(store)
@@ -233,3 +248,47 @@ def test_release_requeues_orphaned_claims(engine: Engine, store: JobStore) -> No
     assert {(job.topic, job.state) for job in released} == {("t", JobState.PENDING)}
     assert changed_columns(before, after) == {"state", "attempts", "updated_at", *LEASE_COLUMNS}
     assert [job_row(engine, job.id)["state"] for job in (known, held, finished)] == ["processing", "processing", "done"]
+
+
+def test_release_without_a_response_has_no_effect(engine: Engine, store: JobStore) -> None:
+    """Such a statement may have reached the server late, after the worker has claimed other jobs."""
+
+    @event.listens_for(engine, "after_cursor_execute", named=True)
+    def lose_response(statement: str, **_: object) -> None:
+        if "orphaned" in statement:
+            raise ConnectionError
+
+    (job_id,) = add_jobs(engine, Job("t"))
+    claim(store)
+
+    with pytest.raises(ConnectionError):
+        store.release_orphans([])
+
+    assert state(engine, job_id) == "processing"
+
+
+def test_only_the_leases_of_exited_workers_are_ended(
+    engine: Engine, store: JobStore, private: PrivateConnection
+) -> None:
+    add_jobs(engine, Job("t"), Job("t"))
+    claim(store, 1)
+    (job,) = claim(JobStore(private, "exited", LEASE, 10.0))
+
+    store.expire_leases(["exited"])
+
+    assert [reaped.id for reaped in store.reap({}, 10)] == [job.id]
+
+
+def test_rejected_row_does_not_stop_renewals_and_requeues(engine: Engine, store: JobStore) -> None:
+    _, accepted = add_jobs(engine, Job("t", "bad"), Job("t"))
+    claims = claim(store)
+    constraint = "ALTER TABLE job ADD CONSTRAINT valid CHECK (payload <> '\"bad\"') NOT VALID"
+    run(engine, constraint)
+
+    assert [until is not None for until in store.renew(claims)] == [False, True]
+
+    run(engine, "ALTER TABLE job DROP CONSTRAINT valid")
+    expire_all_leases(engine)
+    run(engine, constraint)
+
+    assert [job.id for job in store.reap({}, 10)] == [accepted]

@@ -93,6 +93,7 @@ def test_jobs_of_one_transaction_run_in_creation_order(
     assert seen == list(range(50))
 
 
+@pytest.mark.extended
 def test_higher_priority_runs_first(engine: Engine, make_queue: MakeQueue) -> None:
     add_jobs(engine, *(brooq.Job("t", n % 5 - 2, priority=n % 5 - 2) for n in range(25)))
     seen: list[int] = []
@@ -122,6 +123,17 @@ def test_expired_lease_is_requeued(engine: Engine, make_queue: MakeQueue) -> Non
     eventually(all_settled(engine))
     row = job_row(engine, job_id)
     assert (row["state"], row["attempts"], row["requeues"], row["last_error"]) == ("done", 2, 1, None)
+
+
+def test_outcome_and_next_claim_share_a_statement(engine: Engine, make_queue: MakeQueue) -> None:
+    add_jobs(engine, *(brooq.Job("t") for _ in range(20)))
+    queue = make_queue(engine, workers=1, prefetch=2)
+    queue.register("t", lambda claim: None)
+
+    with capture_statements(engine) as statements, queue:
+        eventually(all_settled(engine))
+
+    assert any("settled AS" in statement and "claimed AS" in statement for statement in statements)
 
 
 @pytest.mark.extended
