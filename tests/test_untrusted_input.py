@@ -25,10 +25,9 @@ from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually
 from tests.support.web import TOKEN, ApiClient, make_client
 
-pytestmark = pytest.mark.extended
-
-
 SIZE: Final = 1_000_000
+SMALL_SIZE: Final = 100_000
+"""For the default tier. Quadratic handling still takes several times the limit, which shrinks with the size."""
 MAX_CPU_SECONDS: Final = 10.0
 FRAGMENTS: Final = [
     *("invalid input value for ", "invalid input for query argument $", "\nLINE 1", " - at `$", "password='"),
@@ -36,15 +35,15 @@ FRAGMENTS: Final = [
 ]
 
 
-def repeat(fragment: str) -> str:
-    return f"a{fragment * (SIZE // len(fragment))}z"
+def repeat(fragment: str, size: int = SIZE) -> str:
+    return f"a{fragment * (size // len(fragment))}z"
 
 
 @contextlib.contextmanager
-def linear_time(what: object) -> Iterator[None]:
+def linear_time(what: object, size: int = SIZE) -> Iterator[None]:
     start = time.process_time()
     yield
-    assert time.process_time() - start < MAX_CPU_SECONDS, what
+    assert time.process_time() - start < MAX_CPU_SECONDS * size / SIZE, what
 
 
 class DataError(Exception):
@@ -58,12 +57,13 @@ class Amount(msgspec.Struct):
         raise ValueError(self.text)
 
 
-def test_error_messages() -> None:
+@pytest.mark.parametrize("size", [SMALL_SIZE, pytest.param(SIZE, marks=pytest.mark.extended)])
+def test_error_messages(size: int) -> None:
     for fragment in FRAGMENTS:
-        error = DataError(text := repeat(fragment))
+        error = DataError(text := repeat(fragment, size))
         error.add_note(text)
         record = logging.makeLogRecord({"msg": text, "exc_info": (DataError, error, None)})
-        with linear_time(fragment):
+        with linear_time(fragment, size):
             TextFormatter().format(record)
             JsonFormatter().format(record)
             mask_secrets(text)
@@ -71,6 +71,12 @@ def test_error_messages() -> None:
                 make_loader(Amount)({"text": text})
 
 
+def test_payload_with_escapes() -> None:
+    with linear_time("backslashes", SMALL_SIZE):
+        brooq.Job("t", ["\x1b", repeat("\\", SMALL_SIZE)])
+
+
+@pytest.mark.extended
 @pytest.mark.parametrize("header", ["Cookie", "Authorization", "Host", "Origin", "Content-Type", "If-None-Match"])
 def test_request_headers(header: str) -> None:
     client = make_client(token=TOKEN).application.test_client(use_cookies=False)
@@ -82,6 +88,7 @@ def test_request_headers(header: str) -> None:
             client.get("/static/icon.svg", environ_overrides={key: repeat(fragment)}).close()
 
 
+@pytest.mark.extended
 def test_job_from_enqueue_to_display(engine: Engine, make_queue: MakeQueue) -> None:
     queue, dashboard = make_queue(engine, max_attempts=1), ApiClient(engine, masks=["card.number"])
 

@@ -130,7 +130,6 @@ def test_many_parents_are_summarized(engine: Engine, api: ApiClient, monkeypatch
     assert (sum(parents["states"].values()), parents["has_more"]) == (40, True)
 
 
-@pytest.mark.extended
 def test_masks_cover_all_json(engine: Engine) -> None:
     (job_id,) = insert_jobs(engine, "dead")
     errors, progress = [failed_attempt(1, traceback="hunter2")], {"done": 1, "total": 2, "message": "hunter2"}
@@ -148,7 +147,6 @@ def test_masks_cover_all_json(engine: Engine) -> None:
     assert "hunter2" not in f"{job} {api.get_page(f'/jobs/{job_id}')} {api.get('jobs?include=error')}"
 
 
-@pytest.mark.extended
 def test_large_payloads_are_only_returned_singly(engine: Engine, api: ApiClient) -> None:
     (job_id,) = insert_jobs(engine, "done", payload="to_jsonb(repeat('x', 200000))", result="'1'")
 

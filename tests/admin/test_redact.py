@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from sqlalchemy_brooq.admin.redact import HIDDEN, RawJson, Redactor, indent_json, to_json
+from sqlalchemy_brooq.states import OPAQUE_KEY
 
 NAMES = st.sampled_from(["a", "b", "secret", "SECRET", "card", "number", '"', "\\", "é", ""])
 
@@ -34,6 +35,17 @@ VALUES = st.recursive(
 )  # fmt: skip
 def test_formatting_is_preserved(document: str, redacted: str) -> None:
     assert Redactor(["secret", "card.number"]).redact(RawJson(document)).text == redacted
+
+
+def test_serialized_arguments_are_always_hidden() -> None:
+    payload = RawJson(json.dumps({OPAQUE_KEY: {"arguments": '[["secret"], {}]'}}))
+
+    assert json.loads(Redactor().redact(payload).text) == {OPAQUE_KEY: HIDDEN}
+
+
+@pytest.mark.parametrize("mask", ["last_error", "errors.error"])
+def test_mask_for_an_error_covers_every_copy_of_its_message(mask: str) -> None:
+    assert all(map(Redactor([mask]).covers, (["last_error"], ["errors", "error"], ["errors", "traceback"])))
 
 
 @pytest.mark.parametrize(

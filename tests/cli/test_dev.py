@@ -12,17 +12,15 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, create_engine, inspect
+from sqlalchemy import Engine, NullPool, create_engine, inspect
 from sqlalchemy.exc import OperationalError
 
+from sqlalchemy_brooq.cli.dev import _run_postgres
 from tests.support.cli_app import insert_job, wait_for_result, write_app
 from tests.support.commands import RunningWorker, Terminal, brooq_worker, http_get, invoke, render_url
 from tests.support.dev_server import DEV, printed_engine
 from tests.support.queues import count_by_state
 from tests.support.waiting import WAIT_TIMEOUT, eventually
-
-pytestmark = pytest.mark.extended
-
 
 APP = """
 import sqlalchemy_brooq as brooq
@@ -35,6 +33,7 @@ def version():
 """
 
 
+@pytest.mark.extended
 def test_reload_survives_syntax_errors(tmp_path: Path, engine: Engine) -> None:
     write_app(tmp_path, "def (")
     with RunningWorker("shop:queue", "--reload", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as worker:
@@ -65,6 +64,7 @@ def debug():
 """
 
 
+@pytest.mark.extended
 def test_tasks_can_use_the_terminal(tmp_path: Path, engine: Engine) -> None:
     write_app(tmp_path, APP + TERMINAL_TASKS)
     with Terminal("run", "--processes=1", "shop:queue", cwd=tmp_path, DATABASE_URL=render_url(engine.url)) as terminal:
@@ -82,6 +82,28 @@ def test_tasks_can_use_the_terminal(tmp_path: Path, engine: Engine) -> None:
         assert terminal.wait() == 0
 
 
+def test_state_directory_is_private(tmp_path: Path) -> None:
+    (state := tmp_path / ".brooq").mkdir()
+    state.chmod(0o755)
+    (state / "url").write_text("postgresql+psycopg://postgres@127.0.0.1:20001/postgres")
+
+    assert "has no password" in invoke("dev", cwd=tmp_path).error  # so no server is started
+
+    assert state.stat().st_mode & 0o077 == 0
+    assert (state / ".gitignore").read_text() == "*\n"
+
+
+def test_database_needs_its_password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path(".brooq").mkdir()
+
+    with _run_postgres() as url:
+        create_engine(url, poolclass=NullPool).connect().close()
+        with pytest.raises(OperationalError, match="password"):
+            create_engine(url.set(password="guess")).connect()  # noqa: S106
+
+
+@pytest.mark.extended
 def test_dev_is_private_and_survives_a_kill(tmp_path: Path) -> None:
     write_app(tmp_path, APP)
     subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
@@ -117,6 +139,7 @@ def test_dev_is_private_and_survives_a_kill(tmp_path: Path) -> None:
         assert f"port {engine.url.port} is in use" in invoke("dev", cwd=tmp_path).error
 
 
+@pytest.mark.extended
 def test_dev_rejects_another_database(tmp_path: Path, engine: Engine) -> None:
     write_app(tmp_path, f"{APP}\nimport sqlalchemy\nqueue.bind(sqlalchemy.create_engine({render_url(engine.url)!r}))")
     insert_job(engine, "version")
@@ -127,6 +150,7 @@ def test_dev_rejects_another_database(tmp_path: Path, engine: Engine) -> None:
     assert count_by_state(engine) == {"pending": 1}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("module", ["flask", "waitress", "watchfiles"])
 def test_missing_extra_is_reported_before_postgres_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str

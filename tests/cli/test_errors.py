@@ -7,6 +7,7 @@ from datetime import timedelta
 
 import pytest
 
+from sqlalchemy_brooq.cli.errors import CommandError
 from sqlalchemy_brooq.cli.output import display_width, escape, format_age, format_value, truncate
 from sqlalchemy_brooq.util.credentials import mask_secrets
 from tests.support.commands import SECRET, invoke
@@ -23,6 +24,12 @@ def test_secret_variables_are_masked() -> None:
     os.environ.update(DATABASE_URL=f"a b {SECRET}", QUEUE_API_TOKEN="t0k3n-1")  # noqa: S106
 
     assert mask_secrets(f"no: 'a b {SECRET}' t0k3n-1") == "no: '<DATABASE_URL>' <QUEUE_API_TOKEN>"
+
+
+def test_message_is_masked_and_escaped(capsys: pytest.CaptureFixture[str]) -> None:
+    CommandError(f"postgresql://shop:{SECRET}@db\n\x9b2J").show()
+
+    assert capsys.readouterr().err == "Error: postgresql://shop:***@db \\x9b2J\n"
 
 
 @pytest.mark.parametrize("command", [("migrate",), ("check",)])

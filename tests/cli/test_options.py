@@ -20,6 +20,7 @@ from sqlalchemy_brooq.config.options import HandlerOptions
 from sqlalchemy_brooq.errors import ConfigError, LifecycleError
 from sqlalchemy_brooq.queue import queue_state
 from tests.support.commands import SECRET, UNREACHABLE_URL, invoke
+from tests.support.processes import IS_ROOT
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 URL_FILE = "DATABASE_URL_FILE"
@@ -205,6 +206,25 @@ def test_nearest_dotenv_is_used(tmp_path: Path) -> None:
     load_dotenv(below)
     assert os.environ["SHOP_B"] == "near"
     assert "SHOP_C" not in os.environ
+
+
+@pytest.mark.parametrize(
+    ("place", "mode", "is_used"), [("shop", 0o755, False), ("shop/jobs", 0o1777, False), ("shop/jobs", 0o755, True)]
+)
+def test_dotenv_of_another_user_is_ignored_unless_it_is_beside_the_code(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, mode: int, is_used: bool
+) -> None:
+    (app_dir := tmp_path / "shop" / "jobs").mkdir(parents=True)
+    app_dir.chmod(mode)
+    (foreign := tmp_path / place / ".env").write_text("SHOP_A=1\n")
+    if IS_ROOT:
+        os.chown(foreign, 65534, 65534)
+    else:  # only root can give a file away
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+
+    load_dotenv(app_dir)
+
+    assert ("SHOP_A" in os.environ) is is_used
 
 
 def test_dotenv_directory_is_skipped(tmp_path: Path) -> None:

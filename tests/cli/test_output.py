@@ -14,9 +14,6 @@ from tests.support.incident import insert_worker
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT
 
-pytestmark = pytest.mark.extended
-
-
 CONTROL_CHARACTERS = "\x1b[2J\x1b]0;gone\x07 \x9b31m red\r\n\x7f \u202eabc"
 
 
@@ -39,6 +36,7 @@ def test_control_characters_are_escaped(engine: Engine, database_url: URL) -> No
     assert invoke_json(database_url, "jobs")[0]["topic"] == CONTROL_CHARACTERS
 
 
+@pytest.mark.extended
 def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     long = "report." + "long-" * 20 + "topic"
     insert_worker(engine, "w1")
@@ -55,6 +53,7 @@ def test_table_is_truncated_only_in_terminal(engine: Engine, database_url: URL, 
     assert "\x1b" not in terminal.text
 
 
+@pytest.mark.extended
 def test_broken_pipe_is_silent(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending", count=5_000)
 
@@ -72,6 +71,7 @@ def test_broken_pipe_is_silent(engine: Engine, database_url: URL, tmp_path: Path
         assert len(result.stdout.splitlines()) == 1
 
 
+@pytest.mark.extended
 def test_full_disk_is_reported(engine: Engine, database_url: URL, tmp_path: Path) -> None:
     insert_jobs(engine, "pending")
 

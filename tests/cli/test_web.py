@@ -5,16 +5,23 @@ from __future__ import annotations
 import re
 import signal
 import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
 import pytest
+from flask import Flask
 from sqlalchemy import Engine
 
+from sqlalchemy_brooq.cli.web import bind_server
+from sqlalchemy_brooq.web import Role, create_app
 from tests.support.commands import COMMAND, RunningWorker, brooq_worker, command_after, invoke, render_url
 from tests.support.rows import insert_jobs
-from tests.support.web import READ_TOKEN, TOKEN, bearer
+from tests.support.waiting import WAIT_TIMEOUT
+from tests.support.web import OFFLINE_ENGINE, OPENAPI_PATH, READ_TOKEN, TOKEN, bearer
 
 INVALID_OPTIONS: dict[str, tuple[tuple[str, ...], dict[str, str], str]] = {
     "no token": ((), {}, "no token: set QUEUE_API_TOKEN"),
@@ -179,3 +186,46 @@ def test_command_without_extra(engine: Engine, tmp_path: Path, module: str) -> N
     assert all(f" '{name}>=" in result.error for name in ("flask", "a2wsgi", "waitress"))
     assert "sqlalchemy-brooq[" not in result.error
     assert result.error.count("pip install") == 1
+
+
+@contextmanager
+def serving(app: Flask, proxy: str | None = None) -> Iterator[Callable[..., int]]:
+    """Run the command's server in a thread, and yield a function that returns the status of a request."""
+    sockets: dict[int, Any] = {}
+    server = bind_server(app, "127.0.0.1", 0, proxy=proxy, map=sockets)
+    thread = threading.Thread(target=server.run)
+    thread.start()
+
+    def request(headers: dict[str, str]) -> int:
+        with closing(HTTPConnection("127.0.0.1", int(server.effective_port), timeout=WAIT_TIMEOUT)) as connection:
+            connection.request("GET", OPENAPI_PATH, headers=headers)
+            return connection.getresponse().status
+
+    try:
+        yield request
+    finally:
+        server.task_dispatcher.shutdown()
+        opened = list(sockets.values())
+        server.trigger.pull_trigger(sockets.clear)  # ends the loop
+        thread.join()
+        for each in opened:
+            each.close()
+
+
+@pytest.mark.parametrize(("proxy", "client"), [("127.0.0.1", "10.0.0.9"), ("10.0.0.1", "127.0.0.1")])
+def test_server_trusts_only_the_named_proxy(caplog: pytest.LogCaptureFixture, proxy: str, client: str) -> None:
+    with serving(create_app(OFFLINE_ENGINE, token=TOKEN), proxy) as request:
+        assert request({**bearer("guess"), "X-Forwarded-For": "10.0.0.9"}) == 401
+
+    assert f"rejected a bearer token from {client}" in caplog.messages
+
+
+def test_server_does_not_take_a_proxied_request_for_a_local_one() -> None:
+    with serving(create_app(OFFLINE_ENGINE, anonymous=Role.READ)) as request:
+        assert request({}) == 200
+        assert request({"X-Forwarded-For": "10.0.0.9"}) == 403
+
+
+def test_server_limits_the_size_of_requests() -> None:
+    with serving(create_app(OFFLINE_ENGINE, token=TOKEN)) as request:
+        assert request({"Content-Length": str(3 << 20)}) == 413  # without waiting for the body

@@ -16,8 +16,6 @@ from tests.support.commands import invoke
 from tests.support.queues import count_by_state
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
 
 def apply_later_revision(engine: Engine, mark: str = f"brooq0099 (compatible with {NEWEST})") -> None:
     run_sql(engine, "ALTER TABLE job ADD note text, ADD weight int NOT NULL DEFAULT 1, SET (fillfactor = 80)")
@@ -26,7 +24,7 @@ def apply_later_revision(engine: Engine, mark: str = f"brooq0099 (compatible wit
     run_sql(engine, f"COMMENT ON TABLE job IS 'sqlalchemy-brooq: {mark}'")
 
 
-@pytest.mark.parametrize("revision", [NEWEST, "brooq0099"])
+@pytest.mark.parametrize("revision", [pytest.param(NEWEST, marks=pytest.mark.extended), "brooq0099"])
 def test_worker_runs_jobs(engine: Engine, revision: str) -> None:
     apply_later_revision(engine, f"{revision} (compatible with brooq0001)")
     queue = brooq.Queue(engine)
@@ -37,7 +35,14 @@ def test_worker_runs_jobs(engine: Engine, revision: str) -> None:
         eventually(lambda: count_by_state(engine) == {"done": 1})
 
 
-@pytest.mark.parametrize("suffix", ["", f" (compatible with {NEXT})", " (compatible with all)"])
+@pytest.mark.parametrize(
+    "suffix",
+    [
+        pytest.param("", marks=pytest.mark.extended),
+        f" (compatible with {NEXT})",
+        pytest.param(" (compatible with all)", marks=pytest.mark.extended),
+    ],
+)
 def test_worker_outside_range_does_not_start(engine: Engine, suffix: str) -> None:
     apply_later_revision(engine, f"brooq0099{suffix}")
 
@@ -45,6 +50,7 @@ def test_worker_outside_range_does_not_start(engine: Engine, suffix: str) -> Non
         brooq.Queue(engine).start()
 
 
+@pytest.mark.extended
 def test_commands_accept_table(engine: Engine) -> None:
     apply_later_revision(engine)
 
@@ -55,6 +61,7 @@ def test_commands_accept_table(engine: Engine) -> None:
     assert "fillfactor" not in report
 
 
+@pytest.mark.extended
 def test_migrate_leaves_table_unchanged(empty_engine: Engine) -> None:
     brooq.migrations.migrate(empty_engine)
     apply_later_revision(empty_engine)
@@ -70,6 +77,7 @@ def test_migrate_leaves_table_unchanged(empty_engine: Engine) -> None:
         brooq.migrations.stamp(empty_engine)
 
 
+@pytest.mark.extended
 def test_autogenerate_proposes_nothing(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
     chain = merged_chain(tmp_path / "chain", empty_engine, [brooq.metadata, customer_metadata()], protection)
     apply_later_revision(empty_engine)

@@ -21,12 +21,9 @@ from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
 from tests.support.alembic_projects import LIBRARY_LOCATIONS, NEWEST, Project
 from tests.support.catalogs import drift, run_sql
 from tests.support.databases import has_lock_waiter
-from tests.support.migration_steps import PATHS, MigrationPath, definition, init, revision
+from tests.support.migration_steps import PATHS, MigrationPath, definition, init, revision, standalone
 from tests.support.queues import count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
-
-pytestmark = pytest.mark.extended
-
 
 PREVIOUS: Final = "brooq0002"
 USE_TABLES: Final = "SELECT FROM job, brooq_dependency, brooq_schedule LIMIT 0"
@@ -49,13 +46,15 @@ def assert_current(engine: Engine, schema: str | None = None) -> None:
         assert drift(connection, schema) == []
 
 
-@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize(
+    "path", [path if path is standalone else pytest.param(path, marks=pytest.mark.extended) for path in PATHS]
+)
 def test_waiting_upgrade_lets_queries_through(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
     upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)
 
     with ThreadPoolExecutor(1) as pool, long_transaction(empty_engine, "SELECT FROM brooq_schedule") as blocker:
         migration = pool.submit(upgrade)
-        for _ in range(3):
+        for _ in range(2):  # the first try, and a retry
             eventually(lambda: has_lock_waiter(empty_engine))
             run_sql(empty_engine, f"SET lock_timeout = '1s'; {USE_TABLES}")
         blocker.rollback()
@@ -64,6 +63,7 @@ def test_waiting_upgrade_lets_queries_through(empty_engine: Engine, tmp_path: Pa
     assert_current(empty_engine)
 
 
+@pytest.mark.extended
 def test_blocked_upgrade_changes_nothing_and_can_be_repeated(empty_engine: Engine) -> None:
     migrate(empty_engine, to=PREVIOUS)
     before = definition(empty_engine)
@@ -108,6 +108,7 @@ def old_snapshot(engine: Engine) -> Iterator[Connection]:
         yield connection
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", PATHS)
 def test_interrupted_index_build_is_completed(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
     upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)
@@ -127,6 +128,7 @@ def test_interrupted_index_build_is_completed(empty_engine: Engine, tmp_path: Pa
     assert_current(empty_engine)
 
 
+@pytest.mark.extended
 def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
     migrate(empty_engine, to=PREVIOUS)
     run_sql(empty_engine, "ALTER TABLE job SET (autovacuum_enabled = false)")  # it would block the upgrade earlier
@@ -144,6 +146,7 @@ def test_index_build_respects_lock_timeout(empty_engine: Engine) -> None:
         assert connection.scalar(text("SHOW lock_timeout")) == "0"
 
 
+@pytest.mark.extended
 def test_large_table_is_not_upgraded_in_the_callers_transaction(empty_engine: Engine, tmp_path: Path) -> None:
     Chain(tmp_path / "old", empty_engine).upgrade(PREVIOUS)
     fill_table(empty_engine)
@@ -164,6 +167,7 @@ def test_large_table_is_not_upgraded_in_the_callers_transaction(empty_engine: En
     assert_current(empty_engine)
 
 
+@pytest.mark.extended
 def test_upgrade_that_was_not_recorded_can_be_repeated(empty_engine: Engine, tmp_path: Path) -> None:
     chain = Chain(tmp_path, empty_engine.execution_options(isolation_level="AUTOCOMMIT"))
     chain.upgrade()
@@ -174,6 +178,7 @@ def test_upgrade_that_was_not_recorded_can_be_repeated(empty_engine: Engine, tmp
     assert_current(empty_engine)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2"])
 def test_upgrade_in_another_schema(engine: Engine, driver: str) -> None:
     schema = "It's 100% :odd {}"
@@ -189,6 +194,7 @@ def test_upgrade_in_another_schema(engine: Engine, driver: str) -> None:
     assert_current(engine)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("locations", [(), (VERSIONS,), LIBRARY_LOCATIONS], ids=["called", "merged", "all listed"])
 def test_init_adds_the_upgrade(project: Project, empty_engine: Engine, locations: tuple[str, ...]) -> None:
     project.init()

@@ -133,6 +133,29 @@ def test_database_error_traceback_omits_parameters(engine: Engine, formatter: lo
     assert CARD not in line
 
 
+def test_payloads_and_results_are_not_logged(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "sqlalchemy_brooq")
+    queue = make_queue(engine, max_attempts=2)
+    queue.register("echo", lambda claim: claim.payload, keep_result=True)
+
+    @queue.handler("fail")
+    def fail(claim: brooq.Claim) -> None:
+        raise ValueError(claim)
+
+    @queue.task("mismatch", on_invalid="dead")
+    def mismatch(card: list[int]) -> None: ...
+
+    add_jobs(engine, *(brooq.Job(topic, {"card": CARD}) for topic in queue.topics))
+    with queue:
+        eventually(all_settled(engine))
+
+    output = "".join(map(JsonFormatter().format, caplog.records))
+    assert all(event in output for event in (Event.CLAIMED, Event.DONE, Event.FAILED, Event.DEAD, "PayloadMismatch"))
+    assert CARD not in output
+
+
 def test_application_file_handler_keeps_its_formatter(root_logger: logging.Logger, tmp_path: Path) -> None:
     file = logging.FileHandler(tmp_path / "log")
     root_logger.handlers[:] = [file]  # and none of pytest's

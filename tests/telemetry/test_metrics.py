@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,7 +15,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy_brooq.models import Job
 from sqlalchemy_brooq.states import OutcomeLabel
 from sqlalchemy_brooq.telemetry.metrics import Metrics, Sample, SampleKind
-from tests.support.commands import RunningWorker, http_get, render_url
+from tests.support.commands import RunningWorker, brooq_worker, http_get, render_url
 from tests.support.metrics import values
 from tests.support.queues import count_by_state
 from tests.support.waiting import eventually
@@ -97,6 +98,12 @@ def test_local_and_sampled_metrics_are_collected_separately() -> None:
     assert not counted & sampled
     assert len(scrapes) == 1
     assert metrics.registry.get_sample_value("brooq_ready_oldest_age_seconds", {"topic": "t"}) == 2.5
+
+
+def test_prometheus_client_is_imported_on_first_use(tmp_path: Path) -> None:
+    code = "import sys, sqlalchemy_brooq.cli.run; sqlalchemy_brooq.Queue(); print('prometheus_client' in sys.modules)"
+
+    assert brooq_worker(command=(sys.executable, "-c", code), cwd=tmp_path).out == "False\n"
 
 
 @pytest.mark.extended

@@ -156,3 +156,10 @@ def test_slow_request_has_one_deadline(server: HealthServer, monkeypatch: pytest
 
     with connected(server) as slow, pytest.raises(ConnectionError):
         eventually(lambda: not slow.send(b"x"), timeout=20)
+
+
+def test_size_of_the_headers_is_limited(server: HealthServer) -> None:
+    with connected(server) as client:
+        client.sendall(b"GET /healthz HTTP/1.0\r\nX: " + b"a" * 17_000 + b"\r\n\r\n")
+
+        assert client.recv(12) == b"HTTP/1.0 431"

@@ -20,8 +20,6 @@ from tests.support.commands import RunningWorker, render_url
 from tests.support.queues import MakeQueue, add_jobs, all_settled
 from tests.support.waiting import eventually, job_row
 
-pytestmark = pytest.mark.extended
-
 CARD = "4111111111111111"
 
 
@@ -91,6 +89,7 @@ def run_worker(directory: Path, engine: Engine, *topics: str) -> tuple[list[str]
         return worker.err.splitlines(), jobs
 
 
+@pytest.mark.extended
 def test_json_format_includes_job_fields(shop: Path, engine: Engine) -> None:
     lines, jobs = run_worker(shop, engine, "ok", "late", "db", "off")
 
@@ -125,7 +124,14 @@ def test_json_format_includes_job_fields(shop: Path, engine: Engine) -> None:
     assert CARD not in "".join(lines)
 
 
-@pytest.mark.parametrize("source", ["handler", "on_success", "service"])
+@pytest.mark.parametrize(
+    "source",
+    [
+        "handler",
+        pytest.param("on_success", marks=pytest.mark.extended),
+        pytest.param("service", marks=pytest.mark.extended),
+    ],
+)
 def test_record_has_exception_and_redacted_traceback(
     engine: Engine,
     make_queue: MakeQueue,
@@ -165,7 +171,7 @@ def test_record_has_exception_and_redacted_traceback(
         assert CARD not in output
 
 
-@pytest.mark.parametrize("column_type", ["integer", "uuid"])
+@pytest.mark.parametrize("column_type", ["integer", pytest.param("uuid", marks=pytest.mark.extended)])
 def test_argument_rejected_by_asyncpg_is_redacted(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, column_type: str
 ) -> None:
@@ -184,7 +190,7 @@ def test_argument_rejected_by_asyncpg_is_redacted(
     assert CARD not in caplog.text
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.extended)])
 def test_value_in_primary_message_is_redacted(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, driver: str
 ) -> None:

@@ -142,7 +142,6 @@ def freezable_engine(database_url: URL) -> Iterator[tuple[Engine, Event]]:
         engine.dispose()
 
 
-@pytest.mark.extended
 def test_frozen_server_times_out_and_recovers(
     freezable_engine: tuple[Engine, Event], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,8 +150,8 @@ def test_frozen_server_times_out_and_recovers(
     api.get("holders")
     frozen.set()
 
-    with monkeypatch.context() as patch:  # one second for this request only: the others may be slow
-        patch.setattr("sqlalchemy_brooq.web.backend.CLIENT_TIMEOUT_MARGIN", timedelta(seconds=-29))
+    with monkeypatch.context() as patch:  # a fifth of a second for this request only: the others may be slow
+        patch.setattr("sqlalchemy_brooq.web.backend.CLIENT_TIMEOUT_MARGIN", timedelta(seconds=-29.8))
         assert api.get("holders", 503)["detail"] == "Could not connect to the database."
     frozen.clear()
     assert api.get("holders") == {"holders": []}
@@ -175,7 +174,6 @@ def test_throughput(engine: Engine, api: ApiClient) -> None:
     assert api.get("throughput?period=7h&buckets=500")["topics"].keys() == {"a", "b"}
 
 
-@pytest.mark.extended
 def test_query_timeout_returns_503(engine: Engine) -> None:
     api = ApiClient(engine, statement_timeout=timedelta(milliseconds=50))
     (job_id,) = insert_jobs(engine, "pending")
@@ -188,7 +186,6 @@ def test_query_timeout_returns_503(engine: Engine) -> None:
     assert ApiClient(engine).get("jobs")["jobs"][0]["id"] == str(job_id)
 
 
-@pytest.mark.extended
 def test_bulk_limit_is_enforced(engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backend, "MAX_BULK_JOBS", 5)
     insert_jobs(engine, "pending", count=6)
@@ -212,7 +209,6 @@ def test_locked_job_is_skipped(engine: Engine, api: ApiClient, monkeypatch: pyte
     assert job_row(engine, job_id)["state"] == JobState.PENDING
 
 
-@pytest.mark.extended
 def test_object_search_is_rejected_with_masks(engine: Engine) -> None:
     insert_jobs(engine, "pending", payload='\'{"card": {"pin": "4711"}}\'')
     query = "jobs?payload.card=%7B%22pin%22%3A%20%224711%22%7D"

@@ -12,6 +12,7 @@ from werkzeug.exceptions import TooManyRequests
 
 from sqlalchemy_brooq import Config, ConfigError, Queue
 from sqlalchemy_brooq.web import Grant, Role, auth, create_app
+from sqlalchemy_brooq.web.backend import audit_log
 from tests.support.dashboard import LOCAL_HEADERS, cookie_value, log_in, session_cookie_name, submit_login
 from tests.support.rows import insert_jobs
 from tests.support.web import (
@@ -151,7 +152,7 @@ def test_responses_have_security_headers(path: str, expected: int) -> None:
     assert response.status_code == expected
     policy = dict(part.strip().split(" ", 1) for part in response.headers["Content-Security-Policy"].split(";"))
     assert policy["default-src"] == policy["frame-ancestors"] == policy["base-uri"] == "'none'"
-    assert policy["script-src"] == policy["style-src"] == "'self'"
+    assert policy["script-src"] == policy["style-src"] == policy["form-action"] == "'self'"
     assert response.headers["X-Content-Type-Options"] == "nosniff"
     assert response.headers["Referrer-Policy"] == "same-origin"
     assert response.headers["Cache-Control"] == "no-store"
@@ -166,7 +167,7 @@ def test_session_cookie_attributes() -> None:
 
     assert cookie is not None
     assert (cookie.http_only, cookie.same_site, cookie.secure, cookie.path) == (True, "Lax", True, "/")
-    assert cookie.max_age == auth.SESSION_SECONDS
+    assert cookie.max_age == 12 * 60 * 60
     assert TOKEN not in cookie.value
     assert get_status(browser, base_url="https://jobs.example") == 200
     browser.post(
@@ -262,7 +263,6 @@ def test_unsafe_tokens_are_refused(options: dict[str, Any], problem: str) -> Non
         make_client(**options)
 
 
-@pytest.mark.extended
 def test_tokens_are_compared_in_constant_time(monkeypatch: pytest.MonkeyPatch) -> None:
     compared: list[tuple[bytes, bytes]] = []
 
@@ -290,8 +290,10 @@ def test_authorize_exception_denies_access(caplog: pytest.LogCaptureFixture) -> 
     assert "RuntimeError: the session store is down" in caplog.text
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("result", [True, False, Role.WRITE])
+@pytest.mark.parametrize(
+    "result",
+    [pytest.param(True, marks=pytest.mark.extended), False, pytest.param(Role.WRITE, marks=pytest.mark.extended)],
+)
 def test_authorize_must_return_grant_or_none(result: Any, caplog: pytest.LogCaptureFixture) -> None:
     app = make_client(authorize=lambda _: result, anonymous=Role.WRITE)
 
@@ -302,7 +304,6 @@ def test_authorize_must_return_grant_or_none(result: Any, caplog: pytest.LogCapt
     assert f"TypeError: authorize must return a Grant or None, got {result!r}" in caplog.text
 
 
-@pytest.mark.extended
 def test_read_only_overrides_every_role(engine: Engine) -> None:
     (job_id,) = insert_jobs(engine, "pending")
     path = f"/api/jobs/{job_id}/cancel"
@@ -314,7 +315,6 @@ def test_read_only_overrides_every_role(engine: Engine) -> None:
     assert get_status(app, f"/api/jobs/{job_id}") == 200
 
 
-@pytest.mark.extended
 def test_session_requires_valid_signature_token_and_age(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -337,7 +337,20 @@ def test_session_requires_valid_signature_token_and_age(
     assert status_with_cookie(value) == 401
 
 
-@pytest.mark.extended
+def test_session_of_the_read_token_cannot_be_renamed(apps: dict[str, Flask]) -> None:
+    read_cookie = submit_login(apps["token"].test_client(), READ_TOKEN).headers["Set-Cookie"]
+    name, _, value = read_cookie.partition(";")[0].partition("=")
+
+    for cookie_name, expected in ((name, 200), (session_cookie_name(), 401)):
+        browser = apps["token"].test_client()
+        browser.set_cookie(cookie_name, value)
+        assert get_status(browser) == expected
+
+
+def test_login_needs_a_csrf_token(apps: dict[str, Flask]) -> None:
+    assert apps["token"].test_client().post("/login", data={"token": TOKEN}).status_code == 403
+
+
 def test_session_needs_write_role_and_its_own_csrf_token() -> None:
     app = create_app(OFFLINE_ENGINE, token=TOKEN, read_token=READ_TOKEN)
     browser = log_in(app, READ_TOKEN)
@@ -349,8 +362,7 @@ def test_session_needs_write_role_and_its_own_csrf_token() -> None:
     assert log_in(app).post("/api/jobs/cancel", json={"ids": []}, headers=submitted).status_code == 403
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("secret", ["", "x" * 21])
+@pytest.mark.parametrize("secret", [pytest.param("", marks=pytest.mark.extended), "x" * 21])
 def test_short_csrf_token_is_rejected(secret: str) -> None:
     browser = create_app(OFFLINE_ENGINE, anonymous=Role.WRITE).test_client()
     browser.set_cookie(auth.CSRF_COOKIE, secret)
@@ -360,8 +372,9 @@ def test_short_csrf_token_is_rejected(secret: str) -> None:
     assert response.status_code == 403
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("role", [False, True, "write"])
+@pytest.mark.parametrize(
+    "role", [False, pytest.param(True, marks=pytest.mark.extended), pytest.param("write", marks=pytest.mark.extended)]
+)
 def test_only_a_role_grants_access(role: Any, caplog: pytest.LogCaptureFixture) -> None:
     assert get_status(make_client(anonymous=role), headers=LOCAL_HEADERS) == 404
     assert get_status(make_client(anonymous=role, token=TOKEN), headers=LOCAL_HEADERS) == 401
@@ -369,7 +382,23 @@ def test_only_a_role_grants_access(role: Any, caplog: pytest.LogCaptureFixture) 
     assert ("grants no access" in caplog.text) is bool(role)
 
 
-@pytest.mark.extended
+def test_sign_ins_and_rejected_tokens_are_logged(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(audit_log, "disabled", True)  # as after the application's dictConfig()
+    browser = make_client(token=TOKEN)
+
+    get_status(browser, headers=bearer("guess"))
+    submit_login(browser, "guess")
+    submit_login(browser)
+
+    assert caplog.messages == [
+        "rejected a bearer token from 127.0.0.1",
+        "rejected a sign-in from 127.0.0.1",
+        "token at 127.0.0.1 signed in",
+    ]
+
+
 def test_guessing_cannot_flood_the_log(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> None:
     client = make_client(token=TOKEN)
 

@@ -16,7 +16,7 @@ from sqlalchemy_brooq.web.backend import Backend
 from sqlalchemy_brooq.web.cache import CACHE_TTL, Cache
 from sqlalchemy_brooq.web.errors import DatabaseUnavailableError
 from tests.support.rows import insert_jobs
-from tests.support.web import CSRF_HEADERS, CSRF_TOKEN, OFFLINE_ENGINE, ApiClient
+from tests.support.web import CSRF_HEADERS, CSRF_TOKEN, OFFLINE_ENGINE, ApiClient, bearer
 
 SECOND = timedelta(seconds=1)
 
@@ -40,6 +40,15 @@ def test_changes_are_audited_without_payload_values(engine: Engine, caplog: pyte
     assert (second.user, second.brooq_event, second.count) == ("token at 127.0.0.1", "canceled", 3)  # type: ignore[attr-defined]
     assert vars(second)["target"] in second.getMessage()
     assert third.count == 0  # type: ignore[attr-defined]
+    assert "secret" not in caplog.text
+
+
+def test_audit_log_omits_the_search_text(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
+    form = {"action": "cancel", "everything": "1", "q": "secret", "expected": "1"}
+
+    ApiClient(engine).app.test_client().post("/jobs/bulk", data=form, headers=bearer())
+
+    assert "search=" in caplog.text
     assert "secret" not in caplog.text
 
 

@@ -29,6 +29,7 @@ def test_format_duration(duration: Any, expected: str) -> None:
     assert formatting.format_duration(duration) == expected
 
 
+@pytest.mark.extended
 @given(st.text())
 def test_sanitize_removes_markup_and_invisible_characters(value: str) -> None:
     escaped = str(formatting.sanitize(value))

@@ -62,7 +62,8 @@ def test_masked_value_appears_nowhere(engine: Engine, mask: str) -> None:
     ("mask", "query"),
     [
         ("payload.password", "payload.password"),
-        pytest.param("idempotency_key", "key", marks=pytest.mark.extended),
+        ("idempotency_key", "key"),
+        ("last_error", "error"),
         pytest.param("unique_key", "key", marks=pytest.mark.extended),
     ],
 )

@@ -102,22 +102,21 @@ def test_ids_and_idempotency_keys_are_found_at_any_age(engine: Engine) -> None:
     assert search(client, "7c3551b1", "&topic=other") == set()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("mask", "payload", "columns"),
     [
         ("password", {"a": [{"PassWord": "hunter2"}]}, {}),
-        ("password", {"paßword": {"old": ["hunter2"]}}, {}),
-        ("straße", {"Straße": "hunter2"}, {}),
-        ("ключ", {"КЛЮЧ": "hunter2"}, {}),
-        ("pin (new)+", {"pin (new)+": "hunter2"}, {}),
-        ("card.number", {"card": [{"number": "hunter2"}]}, {}),
-        ("card.number", {"card.number": "hunter2"}, {}),
-        ("payload", ["hunter2"], {}),
-        ("errors", None, {"last_error": "'ValueError: hunter2'"}),
-        ("idempotency_key", None, {"idempotency_key": "'hunter2'"}),
-        ("unique_key", None, {"unique_key": "'hunter2'"}),
-        ("concurrency_key", None, {"concurrency_key": "'hunter2'"}),
+        pytest.param("password", {"paßword": {"old": ["hunter2"]}}, {}, marks=pytest.mark.extended),
+        pytest.param("straße", {"Straße": "hunter2"}, {}, marks=pytest.mark.extended),
+        pytest.param("ключ", {"КЛЮЧ": "hunter2"}, {}, marks=pytest.mark.extended),
+        pytest.param("pin (new)+", {"pin (new)+": "hunter2"}, {}, marks=pytest.mark.extended),
+        pytest.param("card.number", {"card": [{"number": "hunter2"}]}, {}, marks=pytest.mark.extended),
+        pytest.param("card.number", {"card.number": "hunter2"}, {}, marks=pytest.mark.extended),
+        pytest.param("payload", ["hunter2"], {}, marks=pytest.mark.extended),
+        pytest.param("errors", None, {"last_error": "'ValueError: hunter2'"}, marks=pytest.mark.extended),
+        pytest.param("idempotency_key", None, {"idempotency_key": "'hunter2'"}, marks=pytest.mark.extended),
+        pytest.param("unique_key", None, {"unique_key": "'hunter2'"}, marks=pytest.mark.extended),
+        pytest.param("concurrency_key", None, {"concurrency_key": "'hunter2'"}, marks=pytest.mark.extended),
     ],
 )
 def test_masked_value_cannot_be_guessed(engine: Engine, mask: str, payload: Any, columns: dict[str, str]) -> None:

@@ -29,6 +29,20 @@ try:
 except OSError:
     sys.exit(2)
 """
+#: Records the dead workers that it is told of. On SIGUSR1, it exits like a task that calls ``os._exit(0)``.
+CRASHING_WORKER = """
+send("settings", listen=None, token=None, grace=0, lease=3600)
+for name in json.loads(lines.readline())["exited"]:
+    record("told_at_start", name)
+send("worker", name=str(os.getpid()))
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(0))
+ready()
+for message in map(json.loads, lines):
+    for name in message.get("workers", ()):
+        record("told", name)
+"""
+#: The monotonic clock starts at boot, so soon after it, a duration could pass for a deadline.
+LONG_UPTIME = "import time; clock = time.monotonic; time.monotonic = lambda: clock() + 1e6"
 
 
 def retire(supervisor: RunningSupervisor, directory: Path, cause: str, number: int = 1) -> int:
@@ -117,6 +131,18 @@ def test_process_that_retires_during_its_rolling_restart_is_stopped(tmp_path: Pa
         (tmp_path / "closed").unlink()
 
         assert supervisor.pids(count=2) == supervisor.pids("started", 2)
+
+
+def test_other_workers_are_told_of_a_dead_worker(tmp_path: Path) -> None:
+    """They requeue its jobs, which would otherwise wait until their leases expire."""
+    with RunningSupervisor(
+        tmp_path, CRASHING_WORKER, setup=f"{LONG_UPTIME}; parent.MIN_RESTART_DELAY = 0"
+    ) as supervisor:
+        dead, _ = supervisor.pids()
+        os.kill(dead, signal.SIGUSR1)
+
+        assert supervisor.pids("told", 1) == [dead]
+        assert supervisor.pids("told_at_start", 1) == [dead]
 
 
 def test_crashes_cause_no_growing_delay(tmp_path: Path) -> None:

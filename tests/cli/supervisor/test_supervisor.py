@@ -32,6 +32,15 @@ def test_error_in_first_worker_exits_with_its_code(tmp_path: Path, code: int) ->
         assert len(supervisor.events("started")) == 1
 
 
+def test_supervisor_imports_neither_sqlalchemy_nor_click(tmp_path: Path) -> None:
+    setup = "import atexit; atexit.register(lambda: print('imported:', {'sqlalchemy', 'click'} & set(sys.modules)))"
+    with RunningSupervisor(tmp_path, "run(listen=['127.0.0.1', 0])", 1, setup=setup) as supervisor:
+        supervisor.announcement()
+
+        assert supervisor.end() == 0
+        assert "imported: set()" in supervisor.out
+
+
 @pytest.mark.parametrize(
     ("code", "expected"),
     [(0, "exited with code 0"), (-9, "was killed by SIGKILL"), (-40, "was killed by signal 40")],

@@ -10,7 +10,9 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
 from tests.support.attempts import raiser
-from tests.support.queues import MakeQueue
+from tests.support.catalogs import run_sql
+from tests.support.queues import MakeQueue, add_jobs, all_settled
+from tests.support.waiting import eventually, job_row
 
 
 def test_last_ten_failures_are_kept(engine: Engine, session: Session, make_queue: MakeQueue) -> None:
@@ -56,3 +58,16 @@ def test_tracebacks_are_bounded_and_redacted(engine: Engine, session: Session, m
     assert (len(traces["long"]), "in handle" in traces["long"]) == (4_000, True)
     assert "job_priority" in traces["sql"]
     assert "hunter2" not in str(traces)
+
+
+def test_rejected_traceback_is_left_out(engine: Engine, make_queue: MakeQueue) -> None:
+    run_sql(engine, "ALTER TABLE job ADD CHECK (strpos(errors::text, 'Traceback') = 0)")
+    queue = make_queue(engine, max_attempts=1)
+    queue.register("t", raiser(KeyError("sku")))
+    (job_id,) = add_jobs(engine, brooq.Job("t"))
+
+    with queue:
+        eventually(all_settled(engine))
+
+    row = job_row(engine, job_id)
+    assert (row["state"], row["requeues"], row["last_error"]) == ("dead", 0, "KeyError: 'sku'")

@@ -5,14 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
+from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, create_engine, text
+from sqlalchemy.exc import OperationalError
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
-from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows
+from sqlalchemy_brooq.telemetry.metrics import Metrics
+from sqlalchemy_brooq.worker.execution.events import EventReporter
+from sqlalchemy_brooq.worker.services import leases
+from sqlalchemy_brooq.worker.services.maintenance import Retention
+from sqlalchemy_brooq.worker.store import JobStore
+from tests.support.graphs import end, resolve, statuses
+from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
+from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
-
-pytestmark = pytest.mark.extended
 
 
 def execute(engine: Engine, sql: str) -> None:
@@ -48,6 +55,68 @@ def insert_old_jobs(engine: Engine, count: int) -> None:
     execute(engine, f"INSERT INTO job (topic, state, updated_at) {rows}")
 
 
+def reject_batches(engine: Engine, event: str, condition: str = "query_canceled") -> None:
+    """Raise *condition*, by default that of a timeout, if an *event* affects more than two jobs."""
+    body = f"BEGIN IF (SELECT count(*) FROM old) > 2 THEN RAISE {condition}; END IF; RETURN NULL; END"
+    execute(engine, f"CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS '{body}'")
+    execute(engine, f"CREATE TRIGGER reject AFTER {event} ON job REFERENCING OLD TABLE old EXECUTE FUNCTION reject()")
+
+
+def make_retention(engine: Engine) -> Retention:
+    return Retention(transactions_on(engine), fast_config(retention_batch=8), lambda *_: None)
+
+
+def test_retention_continues_with_smaller_batches(engine: Engine) -> None:
+    insert_old_jobs(engine, 5)
+    reject_batches(engine, "DELETE")
+
+    make_retention(engine).run_once()
+
+    assert count_rows(engine, "job") == 0
+
+
+def test_retention_retries_a_failure_with_a_smaller_batch(engine: Engine) -> None:
+    insert_old_jobs(engine, 5)
+    reject_batches(engine, "DELETE", "connection_failure")  # as when a slow commit is aborted
+    retention = make_retention(engine)
+    with pytest.raises(OperationalError):
+        retention.run_once()
+
+    retention.recover()
+    retention.run_once()
+
+    assert count_rows(engine, "job") == 0
+
+
+def test_resolver_continues_with_smaller_batches(engine: Engine) -> None:
+    (parent,) = add_jobs(engine, Job("t"))
+    end(engine, "done", parent)
+    children = add_jobs(engine, *(Job("t", depends_on=[parent]) for _ in range(5)))
+    reject_batches(engine, "UPDATE")
+
+    resolve(engine)
+
+    assert statuses(engine, *children) == ["ready"] * 5
+
+
+def test_reaper_retries_a_failure_with_a_smaller_batch(
+    engine: Engine, store: JobStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leases, "REAP_CHUNK_SIZE", 8)
+    insert_jobs(engine, "pending", count=5, expires_at="now()")
+    reject_batches(engine, "UPDATE")
+    reaper = leases.Reaper(store, EventReporter(Metrics(CollectorRegistry())), {}, 1.0)
+    with pytest.raises(OperationalError):
+        reaper.run_once()
+
+    reaper.recover()
+    for _ in range(4):  # the first only ends the outage
+        reaper.run_once()
+
+    assert count_by_state(engine) == {"canceled": 5}
+
+
+@pytest.mark.extended
 def test_retention_reduces_its_batches(
     engine: Engine, impatient: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -61,6 +130,7 @@ def test_retention_reduces_its_batches(
     assert "retention failed" not in caplog.text
 
 
+@pytest.mark.extended
 def test_retention_that_cannot_delete_stays_healthy(
     engine: Engine, impatient: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -72,6 +142,7 @@ def test_retention_that_cannot_delete_stays_healthy(
         eventually(lambda: is_healthy(queue))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("service", ["resolver", "reaper"])
 def test_other_services_reduce_their_batches(
     engine: Engine, impatient: Engine, make_queue: MakeQueue, service: str

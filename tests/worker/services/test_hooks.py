@@ -9,10 +9,11 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.db.sql.hooks import assign_hooks
 from sqlalchemy_brooq.worker.services import hooks
 from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
@@ -45,6 +46,22 @@ def test_hook_has_the_payload_headers_and_priority_and_nothing_else(engine: Engi
     expected = f"""'{{{inherited}, "hook_for": "{job_id}"}}'"""
     assert count_rows(engine, f"job WHERE topic = 'hook' AND payload::text = '{payload}' AND meta = {expected}") == 1
     assert edges(engine) == {(hook["id"], job_id, False)}
+
+
+def test_job_canceled_with_sql_gets_one_hook_from_two_resolvers(engine: Engine) -> None:
+    end(engine, "canceled", *add_jobs(engine, Job("t", on_failure="hook")))
+    overtaken: list[bool] = []
+
+    @event.listens_for(engine, "before_execute")
+    def overtake(_connection: Any, statement: Any, *_: Any) -> None:
+        if statement is assign_hooks() and not overtaken:
+            overtaken.append(True)
+            resolve(engine)
+
+    resolve(engine)
+
+    assert overtaken
+    assert count_rows(engine, "job WHERE topic = 'hook'") == 1
 
 
 def test_other_jobs_cost_no_statement(engine: Engine) -> None:

@@ -26,7 +26,6 @@ from tests.support.waiting import eventually
 from tests.support.web import ApiClient
 
 
-@pytest.mark.extended
 def test_nothing_depends_on_the_list(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -50,7 +49,6 @@ def test_nothing_depends_on_the_list(
     eventually(lambda: count_rows(engine, "brooq_worker"))
 
 
-@pytest.mark.extended
 def test_worker_is_listed_until_it_stops(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,8 +11,11 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
 from sqlalchemy_brooq.db.sql import dependencies as sql
+from sqlalchemy_brooq.models.outcomes import SUCCESS
 from sqlalchemy_brooq.producer import notify
 from sqlalchemy_brooq.worker.services import resolver
+from sqlalchemy_brooq.worker.store import JobStore, Settlement
+from tests.support import stores
 from tests.support.failed_jobs import replay
 from tests.support.graphs import chain, edges, end, resolve, statuses
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows
@@ -46,6 +49,16 @@ def test_parent_that_is_listed_with_its_copy_stays_required(engine: Engine) -> N
     resolve(engine)
 
     assert edges(engine) == {(child, copy, True)}
+
+
+def test_outcome_reports_that_a_job_waits_for_it(engine: Engine, store: JobStore) -> None:
+    parent, plain = add_jobs(engine, Job("t"), Job("t"))
+    add_jobs(engine, Job("child", depends_on=[parent]))
+    resolve(engine)
+
+    results = {job.id: store.settle_and_claim([Settlement(job, SUCCESS)], None) for job in stores.claim(store)}
+
+    assert (results[parent].wakes_resolver, results[plain].wakes_resolver) == (True, False)
 
 
 @pytest.mark.extended
@@ -97,7 +110,6 @@ def test_locked_and_rejected_jobs_do_not_hold_up_others(engine: Engine, monkeypa
     assert statuses(engine, *children[:7]) == ["ready"] * 6 + ["blocked"]
 
 
-@pytest.mark.extended
 def test_parent_deleted_by_hand_counts_as_failed(engine: Engine) -> None:
     parent = Job("parent")
     children = add_jobs(engine, Job("t", depends_on=[parent]), Job("t", after=[parent]))

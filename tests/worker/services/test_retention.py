@@ -142,7 +142,6 @@ def single_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "MAX_CHUNKS", 1)
 
 
-@pytest.mark.extended
 def test_replay_is_kept_as_long_as_original(engine: Engine) -> None:
     (original,) = insert_old_jobs(engine, "dead", 1)
     with engine.begin() as connection:

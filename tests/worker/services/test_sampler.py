@@ -146,6 +146,32 @@ def test_failed_iteration_is_retried(sampler: FakeSampler, clock: Clock) -> None
     assert set(sampler.pop_requested()) == set(SampleKind)
 
 
+def test_outage_removes_the_samples(
+    sampler: FakeSampler, cache: SampleCache, clock: Clock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.db.connecting.MAX_RECONNECT_DELAY", 0.01)
+    sampler.run_once()
+    sampler.error = RuntimeError("the database is down")
+    clock.now += SAMPLE_INTERVALS[AGES]
+    assert cache.get(DELAYS) is not None
+
+    sampler.start()
+    try:
+        eventually(lambda: cache.get(DELAYS) is None)
+    finally:
+        sampler.stop()
+        sampler.join(WAIT_TIMEOUT)
+
+    assert sampler.health().failures >= 3
+
+
+def test_lateness_is_reported_without_schedules(engine: Engine, cache: SampleCache) -> None:
+    sample = Sampler(transactions_on(engine), cache, handled=["t"]).sample(DELAYS, WAIT_TIMEOUT)
+
+    assert sample is not None
+    assert sample.values == {("t",): 0}
+
+
 def test_close_clears_samples_and_ignores_scrapes(sampler: FakeSampler, cache: SampleCache) -> None:
     sampler.run_once()
 

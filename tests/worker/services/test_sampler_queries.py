@@ -19,9 +19,6 @@ from tests.support.metrics import values
 from tests.support.queues import MakeQueue, add_jobs, transactions_on
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
-
 AGES, ACTIVE, TERMINAL = SampleKind.READY_AGES, SampleKind.ACTIVE_COUNTS, SampleKind.TERMINAL_COUNTS
 
 
@@ -56,6 +53,7 @@ def insert_jobs(engine: Engine, topic: str, **states: int) -> None:
         )
 
 
+@pytest.mark.extended
 def test_age_covers_all_priorities(engine: Engine, sampler: Sampler) -> None:
     add_jobs(engine, *(Job("a", priority=priority) for priority in range(-2, 3)), Job("b"), Job("b"))
     execute(
@@ -71,6 +69,7 @@ def test_age_covers_all_priorities(engine: Engine, sampler: Sampler) -> None:
     assert 0 <= ages["b",] < 10
 
 
+@pytest.mark.extended
 def test_timeout_returns_none_and_does_not_leak_setting(database_url: URL) -> None:
     single = create_engine(database_url, pool_size=1, max_overflow=0)
     other = create_engine(database_url)
@@ -87,6 +86,7 @@ def test_timeout_returns_none_and_does_not_leak_setting(database_url: URL) -> No
     other.dispose()
 
 
+@pytest.mark.extended
 def test_table_identity_differs_between_schemas(engine: Engine) -> None:
     execute(engine, 'CREATE SCHEMA "o\'Brien ""2"" %"')
     tenant = engine.execution_options(schema_translate_map={None: 'o\'Brien "2" %'})
@@ -122,6 +122,7 @@ def generic_plan(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[An
     return "\n".join(plan)
 
 
+@pytest.mark.extended
 def test_active_job_queries_use_partial_indexes(
     history_engine: Engine,
 ) -> None:

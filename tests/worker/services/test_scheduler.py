@@ -8,9 +8,13 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 from sqlalchemy import Engine, text
+from sqlalchemy.exc import IntegrityError
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Schedule
+from sqlalchemy_brooq.db.private import PrivateConnection
+from sqlalchemy_brooq.worker.service import ServiceConnection
+from sqlalchemy_brooq.worker.services.scheduler import Scheduler
 from tests.support.commands import brooq_worker, invoke, render_url
 from tests.support.deploys import CAUGHT_UP, SCHEDULED_APP, deploy
 from tests.support.metrics import values
@@ -30,6 +34,33 @@ def test_workers_share_a_backlog_without_repeating_a_tick(engine: Engine, make_q
     for name in "abc":
         assert len(fired(engine, name)) >= 700
         assert gaps(fired(engine, name)) == {60}
+
+
+@pytest.fixture
+def scheduler(engine: Engine, private: PrivateConnection) -> Scheduler:
+    """A scheduler without a thread, and the schedule ``s`` with one tick that is due."""
+    add_schedules(engine, Schedule("s", "t", every="1d", missed="latest"))
+    downtime(engine, "24h")
+    return Scheduler(ServiceConnection(private, 10.0), {}, burst=False, enabled=True)
+
+
+def test_locked_schedule_is_left_to_its_holder(engine: Engine, scheduler: Scheduler) -> None:
+    with engine.begin() as other_worker:
+        other_worker.execute(text("SELECT FROM brooq_schedule FOR NO KEY UPDATE"))
+        scheduler.run_once()
+        assert fired(engine) == []
+    scheduler.run_once()
+
+    assert len(fired(engine)) == 1
+
+
+def test_job_commits_with_the_next_due_time(engine: Engine, scheduler: Scheduler) -> None:
+    run_sql(engine, "ALTER TABLE brooq_schedule ADD CONSTRAINT cannot_advance CHECK (last_job_id IS NULL)")
+
+    with pytest.raises(IntegrityError, match="cannot_advance"):
+        scheduler.run_once()
+
+    assert fired(engine) == []
 
 
 def test_deploys_and_rollbacks(engine: Engine) -> None:

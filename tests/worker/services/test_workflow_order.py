@@ -19,9 +19,6 @@ from tests.support.graphs import chain, end, resolve, statuses
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.extended
-
-
 Drain = Callable[[], list[Any]]
 
 
@@ -49,6 +46,7 @@ def keyed(name: str, *parents: Job | UUID, key: str | None = "k", **options: Any
 # The order of claim.parents()
 
 
+@pytest.mark.extended
 def test_parents_are_in_the_listed_order(engine: Engine, drain: Drain) -> None:
     a, b, c, d = add_jobs(engine, Job("part"), Job("part", idempotency_key="b"), Job("part"), Job("part"))
     add_jobs(engine, Job("join", after=[a, d], depends_on=[d, Job("part", idempotency_key="b"), c]))
@@ -56,6 +54,7 @@ def test_parents_are_in_the_listed_order(engine: Engine, drain: Drain) -> None:
     assert drain() == [[d, b, c, a]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("child", ["blocked", "canceled"])
 def test_copy_takes_the_place_of_its_original(engine: Engine, drain: Drain, child: str) -> None:
     pages = add_jobs(engine, *(Job("part") for _ in range(4)))
@@ -72,6 +71,7 @@ def test_copy_takes_the_place_of_its_original(engine: Engine, drain: Drain, chil
 # Parents that were replayed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("argument", ["depends_on", "after"])
 def test_replayed_parent_is_represented_by_its_latest_copy(engine: Engine, drain: Drain, argument: str) -> None:
     (setup,) = add_jobs(engine, Job("part", idempotency_key="k"))
@@ -86,6 +86,7 @@ def test_replayed_parent_is_represented_by_its_latest_copy(engine: Engine, drain
     assert drain() == [[latest, other]] * 3
 
 
+@pytest.mark.extended
 def test_done_parent_is_not_replaced_by_its_copy(engine: Engine, drain: Drain) -> None:
     (parent,) = add_jobs(engine, Job("part"))
     drain()
@@ -95,7 +96,22 @@ def test_done_parent_is_not_replaced_by_its_copy(engine: Engine, drain: Drain) -
     assert drain() == [[parent]]
 
 
-@pytest.mark.parametrize("commit", [True, False])
+def test_child_follows_a_replay_that_did_not_see_it(engine: Engine) -> None:
+    parent, child = add_jobs(engine, *chain(2))
+    resolve(engine)
+    end(engine, "dead", parent)
+    (copy,) = add_jobs(engine, Job("t"))
+    run_sql(engine, f"UPDATE job SET idempotency_key = 'replay:{parent}' WHERE id = '{copy}'")
+
+    resolve(engine, 2)
+    assert statuses(engine, child) == ["blocked"]
+    end(engine, "done", copy)
+    resolve(engine)
+
+    assert statuses(engine, child) == ["ready"]
+
+
+@pytest.mark.parametrize("commit", [True, pytest.param(False, marks=pytest.mark.extended)])
 def test_child_waits_for_a_replay_that_has_not_committed(engine: Engine, session: Session, commit: bool) -> None:
     (parent,) = add_jobs(engine, Job("t"))
     end(engine, "dead", parent)
@@ -115,7 +131,12 @@ def test_child_waits_for_a_replay_that_has_not_committed(engine: Engine, session
 
 @pytest.mark.parametrize(
     ("key", "last", "other_parent"),
-    [("k", "enqueue", False), ("k", "replay", True), (None, "enqueue", True), (None, "replay", False)],
+    [
+        ("k", "enqueue", False),
+        ("k", "replay", True),
+        pytest.param(None, "enqueue", True, marks=pytest.mark.extended),
+        pytest.param(None, "replay", False, marks=pytest.mark.extended),
+    ],
 )
 def test_descendants_that_overlap_a_replay_follow_their_parents(
     engine: Engine, drain: Drain, key: str | None, last: str, other_parent: bool
@@ -146,6 +167,7 @@ def test_descendants_that_overlap_a_replay_follow_their_parents(
     assert ran == ["first", "second", "third", "fourth"]
 
 
+@pytest.mark.extended
 def test_child_follows_a_parent_that_turns_out_to_be_a_duplicate(
     engine: Engine, session: Session, drain: Drain
 ) -> None:
@@ -157,6 +179,7 @@ def test_child_follows_a_parent_that_turns_out_to_be_a_duplicate(
     assert drain() == ["parent", "child"]
 
 
+@pytest.mark.extended
 def test_jobs_of_different_keys_do_not_wait_for_each_other(
     engine: Engine, session: Session, make_queue: MakeQueue
 ) -> None:
@@ -174,6 +197,7 @@ def test_jobs_of_different_keys_do_not_wait_for_each_other(
     assert ran == ["first", "second", "third", "fourth"]
 
 
+@pytest.mark.extended
 def test_workflow_does_not_change_the_order_of_another_topic(session: Session, drain: Drain) -> None:
     session.add_all([Job("part", depends_on=[Job("part", concurrency_key="k")]), keyed("first", key=None)])
     session.flush()
@@ -209,6 +233,7 @@ def run_retention(engine: Engine, days: int) -> None:
         Retention(transactions_on(engine), config, lambda *_: None).run_once()
 
 
+@pytest.mark.extended
 def test_duplicate_parent_is_not_deleted_before_its_child_commits(engine: Engine, session: Session) -> None:
     (parent,) = add_jobs(engine, Job("t", idempotency_key="k"))
     end(engine, "done", parent)
@@ -219,6 +244,7 @@ def test_duplicate_parent_is_not_deleted_before_its_child_commits(engine: Engine
     assert statuses(engine, parent) == ["done"]
 
 
+@pytest.mark.extended
 def test_duplicate_parent_that_is_deleted_meanwhile_is_enqueued(engine: Engine, drain: Drain) -> None:
     (old,) = add_jobs(engine, Job("part", idempotency_key="k"))
 
@@ -234,6 +260,7 @@ def test_duplicate_parent_that_is_deleted_meanwhile_is_enqueued(engine: Engine, 
     assert drain() == [[parent.id]]
 
 
+@pytest.mark.extended
 def test_canceled_descendants_are_kept_for_a_replay(engine: Engine, drain: Drain) -> None:
     ids = add_jobs(engine, *chain(4))
     withdrawn, cleanup = add_jobs(engine, Job("t", depends_on=ids[:1]), Job("part", after=ids[:1]))
@@ -250,6 +277,7 @@ def test_canceled_descendants_are_kept_for_a_replay(engine: Engine, drain: Drain
     assert statuses(engine, *ids) == ["dead", "deleted", "deleted", "deleted"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("state", ["dead", "canceled"])
 def test_canceled_descendants_are_deleted_with_their_failed_parent(engine: Engine, drain: Drain, state: str) -> None:
     ids = add_jobs(engine, *chain(10))
