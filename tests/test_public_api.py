@@ -159,6 +159,7 @@ def test_wait_and_result_reject_the_same_values(engine: Engine, make_queue: Make
         assert testing.run_job(session, queue, job_id).outcome == "dead"
 
 
+@pytest.mark.extended
 def test_timeouts_of_migrations_and_dashboard_accept_strings(engine: Engine) -> None:
     assert migrations.migrate(engine, lock_timeout="30s").after is not None
     assert migrations.stamp(engine, lock_timeout="30s").after is not None

@@ -94,6 +94,7 @@ def test_retry_matches_only_failed_jobs(engine: Engine, database_url: URL, api: 
     assert ready_ids(database_url) == set(failed)
 
 
+@pytest.mark.extended
 def test_retry_by_id(engine: Engine, database_url: URL, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "RETRY_DELAYS", ())
     failed, scheduled = (insert_jobs(engine, state, available_at=LATER)[0] for state in ("failed", "pending"))

@@ -54,6 +54,7 @@ def test_missing_or_foreign_table_skips_table_checks(
     assert {finding.check for finding in run_checks(engine)} == {"database", "version", "clock", "schema", "wake-up"}
 
 
+@pytest.mark.extended
 def test_table_in_other_schema(empty_database_url: URL) -> None:
     engine = create_engine(empty_database_url, poolclass=NullPool)
     run_sql(engine, 'CREATE SCHEMA "my Queue"')
@@ -74,6 +75,7 @@ def test_table_in_other_schema(empty_database_url: URL) -> None:
     assert findings_for(other_engine, topics=frozenset()) == []
 
 
+@pytest.mark.extended
 def test_often_requeued_job_is_reported(engine: Engine) -> None:
     (job_id,) = insert_jobs(engine, "processing", requeues="3")
     insert_jobs(engine, "pending", requeues="2")

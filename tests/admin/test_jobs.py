@@ -27,6 +27,7 @@ DEAD = frozenset({JobState.DEAD})
 MINUTE = timedelta(minutes=1)
 
 
+@pytest.mark.extended
 def test_out_of_range_values_are_readable(engine: Engine) -> None:
     for timestamp in ("'infinity'", "'-infinity'", "'20000-01-01'", "'0044-03-15 BC'"):
         insert_jobs(
@@ -61,6 +62,7 @@ def test_malformed_cursor_is_rejected_without_query(cursor: str) -> None:
         jobs.get_page(lambda: pytest.fail("asked"), JobQuery(), after=cursor, limit=1, timeout=TIMEOUT)
 
 
+@pytest.mark.extended
 def test_cursor_of_other_query_is_rejected(engine: Engine) -> None:
     insert_jobs(engine, "done", count=2)
     cursor = get_page(engine, JobQuery(), limit=1).next

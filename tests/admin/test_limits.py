@@ -105,6 +105,7 @@ def test_command_rejects_invalid_options(options: str) -> None:
     assert options.split(maxsplit=1)[0] in result.err
 
 
+@pytest.mark.extended
 def test_command_says_what_it_cannot_know(engine: Engine) -> None:
     assert "the limits in its code are unknown" in limit(engine)
     insert_worker(engine, "old", limits={"t": {"rate_limit": "1/s"}})

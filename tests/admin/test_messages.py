@@ -64,6 +64,7 @@ def test_sending_is_authorized_escaped_masked_and_logged(engine: Engine, caplog:
     assert audit_lines(caplog)[-1] == f"sent 1: {job_id} message={NAME}"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("state", "timed_out", "answer"),
     [("pending", False, "already sent"), ("pending", True, "already timed out"), ("done", False, "already finished")],
@@ -87,6 +88,7 @@ def test_command_explains_quotes_and_short_ids(engine: Engine) -> None:
     assert "`brooq-worker show 85c25ba9`" in invoke("send", "85c25ba9", NAME, url=engine.url).err
 
 
+@pytest.mark.extended
 def test_invalid_value_is_shown_again(engine: Engine, api: ApiClient) -> None:
     job_id = insert_receiver(engine)
 

@@ -62,6 +62,7 @@ def test_limit_of_a_real_worker(engine: Engine, api: ApiClient, make_queue: Make
         release.set()
 
 
+@pytest.mark.extended
 def test_pause_refuses_the_name_of_a_limit(engine: Engine, api: ApiClient) -> None:
     insert_member_worker(engine, fifo=True, serves="t")
 
@@ -74,6 +75,7 @@ def test_pause_refuses_the_name_of_a_limit(engine: Engine, api: ApiClient) -> No
     assert api.post("topics/t/pause")["changed"]
 
 
+@pytest.mark.extended
 def test_workers_that_disagree_are_reported(engine: Engine) -> None:
     insert_member_worker(engine, global_concurrency=1, serves="t")
     insert_member_worker(engine, "w2", global_concurrency=1, serves="u")
@@ -311,15 +313,16 @@ def test_advice_for_a_late_member(engine: Engine) -> None:
     assert "without limits" not in str(late["advice"])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("crm", "override", "sibling"),
     [
         ({"rate_limit": "1/h"}, {}, None),
         ({"global_concurrency": 1}, {}, "processing"),
-        pytest.param({"global_concurrency": 1}, {}, "done", marks=pytest.mark.extended),
-        pytest.param({"key_concurrency": 1}, {}, "processing", marks=pytest.mark.extended),
-        pytest.param({"global_concurrency": 9}, {"crm": "1/h"}, None, marks=pytest.mark.extended),
-        pytest.param({"global_concurrency": 9}, {"t": "1/h"}, None, marks=pytest.mark.extended),
+        ({"global_concurrency": 1}, {}, "done"),
+        ({"key_concurrency": 1}, {}, "processing"),
+        ({"global_concurrency": 9}, {"crm": "1/h"}, None),
+        ({"global_concurrency": 9}, {"t": "1/h"}, None),
     ],
     ids=["rate", "concurrency", "short jobs", "key", "override of the Limit", "override of the member"],
 )
@@ -343,6 +346,7 @@ def test_unused_limit_does_not_explain_a_late_member(engine: Engine) -> None:
     assert list(top_warnings(engine)) == list(top_warnings(engine, "/topic?name=crm")) == ["unclaimed"]
 
 
+@pytest.mark.extended
 def test_key_that_a_sibling_blocks_is_named(engine: Engine) -> None:
     insert_member_worker(engine, fifo=True)
     (head,) = insert_jobs(engine, "failed", topic="u", concurrency_key="'a'", available_at=LATER, created_at=EARLIER)
@@ -357,6 +361,7 @@ def test_key_that_a_sibling_blocks_is_named(engine: Engine) -> None:
     assert (finding["level"], finding["text"].rpartition(" ")[2]) == ("problem", str(head))
 
 
+@pytest.mark.extended
 def test_page_of_a_limit_names_the_fault_that_stops_its_members(engine: Engine, api: ApiClient) -> None:
     limits = {"crm": {"topics": ["t", "u"], "global_concurrency": 1}, "(faults)": {"dispatcher": ["t", "u"]}}
     insert_worker(engine, topics=["t", "u"], limits=limits)

@@ -57,6 +57,7 @@ def test_paused_schedule_is_only_a_note(engine: Engine) -> None:
     assert MARKUP not in ApiClient(engine).get_page("/")
 
 
+@EXTENDED
 def test_idle_worker_that_leaves_late_jobs_is_named(engine: Engine) -> None:
     insert_worker(engine, topics=["t", "u"])
     insert_jobs(engine, "pending")
@@ -68,12 +69,13 @@ def test_idle_worker_that_leaves_late_jobs_is_named(engine: Engine) -> None:
     assert single_problem(engine, "stalls").text.endswith("does not claim the late jobs of t")
 
 
+@EXTENDED
 @pytest.mark.parametrize(
     ("head", "key"),
     [
         ("failed", "'acme'"),
-        pytest.param("pending", "'acme'", marks=EXTENDED),
-        pytest.param("failed", "NULL", marks=EXTENDED),
+        ("pending", "'acme'"),
+        ("failed", "NULL"),
     ],
 )
 def test_blocked_fifo_key_is_named_with_its_first_job(engine: Engine, head: str, key: str) -> None:
@@ -93,6 +95,7 @@ def test_blocked_fifo_key_is_named_with_its_first_job(engine: Engine, head: str,
     assert top_warnings(engine) == {}
 
 
+@EXTENDED
 def test_pause_is_named_once_jobs_are_ready(engine: Engine) -> None:
     insert_worker(engine)
     run_sql(engine, "INSERT INTO brooq_pause (topic, paused_at) VALUES ('t', now() - interval '3 h')")
@@ -141,16 +144,17 @@ def test_locked_table_is_not_calm(engine: Engine) -> None:
     assert "The state of the workers is unknown" in page
 
 
+@EXTENDED
 @pytest.mark.parametrize(
     ("worker", "other_job"),
     [
         ({"slots": 1}, {"state": "processing", "topic": "long"}),
         ({"limits": {"t": {"rate_limit": "1/h"}}}, None),
-        pytest.param({"limits": {"t": {"key_rate_limit": "1/h"}}}, None, marks=EXTENDED),
-        pytest.param({"limits": {"t": {"global_concurrency": 1}}}, {"state": "processing"}, marks=EXTENDED),
-        pytest.param({"limits": FIFO}, {"state": "processing"}, marks=EXTENDED),
-        pytest.param({"started_at": func.now() + timedelta(hours=1)}, None, marks=EXTENDED),
-        pytest.param({}, {"state": "done", "topic": "urgent", "updated_at": LATER}, marks=EXTENDED),
+        ({"limits": {"t": {"key_rate_limit": "1/h"}}}, None),
+        ({"limits": {"t": {"global_concurrency": 1}}}, {"state": "processing"}),
+        ({"limits": FIFO}, {"state": "processing"}),
+        ({"started_at": func.now() + timedelta(hours=1)}, None),
+        ({}, {"state": "done", "topic": "urgent", "updated_at": LATER}),
     ],
     ids=["long job", "rate", "rate of a key", "concurrency", "long FIFO job", "new worker", "between two jobs"],
 )
@@ -163,7 +167,8 @@ def test_late_jobs_with_an_ordinary_cause_are_no_stall(engine: Engine, worker: A
     assert (top_warnings(engine), findings_for(engine, "stalls")) == ({}, [])
 
 
-@pytest.mark.parametrize(("state", "topic"), [("pending", "t"), pytest.param("failed", "sibling", marks=EXTENDED)])
+@EXTENDED
+@pytest.mark.parametrize(("state", "topic"), [("pending", "t"), ("failed", "sibling")])
 def test_backlog_of_jobs_that_run_and_wait_again_is_no_stall(engine: Engine, state: str, topic: str) -> None:
     insert_worker(engine, limits={"crm": {"global_concurrency": 1, "topics": ["t", "sibling"]}})
     insert_jobs(engine, "pending", count=200)
@@ -187,7 +192,8 @@ def test_deploy_sleep_and_held_key_are_no_stall(engine: Engine) -> None:
     assert (top_warnings(engine), findings_for(engine, "stalls")) == ({}, [])
 
 
-@pytest.mark.parametrize(("mark", "busy"), [({"spare": True}, 3), pytest.param({}, 2, marks=EXTENDED)])
+@EXTENDED
+@pytest.mark.parametrize(("mark", "busy"), [({"spare": True}, 3), ({}, 2)])
 def test_job_in_the_spare_slot_is_counted_but_a_prefetched_one_is_not(engine: Engine, mark: Any, busy: int) -> None:
     (canceled,) = insert_jobs(engine, "canceled", topic="slow")
     insert_worker(engine, slots=2, hung={"slow": [{"job_id": str(canceled), "claimed_at": n, **mark} for n in (1, 2)]})

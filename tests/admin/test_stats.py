@@ -42,6 +42,7 @@ def test_stats_count_each_topic(engine: Engine) -> None:
     assert [one.topic for one in get_stats(engine, "c", "a", "nowhere")] == ["a", "c"]
 
 
+@pytest.mark.extended
 def test_timed_out_counts_are_estimated(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     insert_jobs(engine, "pending", count=3_000, payload="to_jsonb(repeat('x', 1500))")
     insert_jobs(engine, "dead")

@@ -148,6 +148,7 @@ def test_missing_create_privilege(empty_database_url: URL) -> None:
     assert result.error == "database error: permission denied for schema public"
 
 
+@pytest.mark.extended
 def test_role_without_access_to_the_version_table_can_confirm_the_revision(empty_database_url: URL) -> None:
     role = f"brooq_test_{token_hex(6)}"
     migrate(url=empty_database_url)

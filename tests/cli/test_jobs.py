@@ -208,6 +208,7 @@ def test_missing_or_unreachable_database(tmp_path: Path, monkeypatch: pytest.Mon
         assert "S3cret" not in result.err
 
 
+@pytest.mark.extended
 def test_schema_option_and_search_path(
     empty_database_url: URL,
 ) -> None:

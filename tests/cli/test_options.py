@@ -222,9 +222,7 @@ def test_dotenv_of_another_user_is_ignored_unless_it_is_beside_the_code(
     else:  # only root can give a file away
         monkeypatch.setattr(os, "geteuid", lambda: 0)
 
-    load_dotenv(app_dir)
-
-    assert ("SHOP_A" in os.environ) is is_used
+    assert load_dotenv(app_dir) == ({"SHOP_A": foreign} if is_used else {})
 
 
 def test_dotenv_directory_is_skipped(tmp_path: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from sqlalchemy import URL, Engine
 
 from tests.support.commands import invoke, invoke_json
@@ -23,6 +24,7 @@ def test_show_accepts_a_short_id(engine: Engine, database_url: URL) -> None:
     assert invoke("show", "7c35", url=database_url).code == 2
 
 
+@pytest.mark.extended
 def test_jobs_are_searched_and_marked(engine: Engine, database_url: URL) -> None:
     (dead,) = insert_jobs(engine, "dead", payload="jsonb_build_object('order', 4711)", updated_at="'2001-01-01Z'")
     (running,) = insert_jobs(engine, "processing")

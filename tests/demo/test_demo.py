@@ -149,9 +149,8 @@ def test_unexpected_worker_exit_is_reported(empty_engine: Engine, tmp_path: Path
     assert demo_schemas(empty_engine) == []
 
 
-@pytest.mark.parametrize(
-    "signum", [signal.SIGHUP, pytest.param(signal.SIGTERM, marks=pytest.mark.extended)], ids=lambda signum: signum.name
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("signum", [signal.SIGHUP, signal.SIGTERM], ids=lambda signum: signum.name)
 def test_signal_during_setup_drops_schema(
     empty_engine: Engine, signum: signal.Signals, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,7 @@ from tests.support.alembic_chains import CUSTOMER, MERGE, Chain
 from tests.support.alembic_projects import LIBRARY_LOCATIONS, NEWEST, Project
 from tests.support.catalogs import drift, run_sql
 from tests.support.databases import has_lock_waiter
-from tests.support.migration_steps import PATHS, MigrationPath, definition, init, revision, standalone
+from tests.support.migration_steps import PATHS, MigrationPath, called, definition, init, revision
 from tests.support.queues import count_rows
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 
@@ -47,7 +47,7 @@ def assert_current(engine: Engine, schema: str | None = None) -> None:
 
 
 @pytest.mark.parametrize(
-    "path", [path if path is standalone else pytest.param(path, marks=pytest.mark.extended) for path in PATHS]
+    "path", [path if path is called else pytest.param(path, marks=pytest.mark.extended) for path in PATHS]
 )
 def test_waiting_upgrade_lets_queries_through(empty_engine: Engine, tmp_path: Path, path: MigrationPath) -> None:
     upgrade, _ = path(empty_engine, tmp_path, PREVIOUS)

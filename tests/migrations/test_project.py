@@ -79,6 +79,7 @@ def test_layout(tmp_path: Path, file: str, content: str, versions: str, elsewher
     assert "'a1'" in added.read_text()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("package", "location"), [("init_a", "%(here)s/../src/init_a/db"), ("init_b", "init_b:db")])
 def test_prepend_sys_path_is_relative_to_working_directory(tmp_path: Path, package: str, location: str) -> None:
     scripts = tmp_path / "src" / package / "db"
@@ -180,6 +181,7 @@ def test_no_changes_after_migrate(tmp_path: Path, empty_engine: Engine, protecti
     assert detect_changes(chain) == []
 
 
+@pytest.mark.extended
 def test_missing_table_is_error(tmp_path: Path, empty_engine: Engine, protection: dict[str, Any]) -> None:
     options = {"target_metadata": [brooq.metadata, customer_metadata()], **protection}
     chain = Chain(tmp_path / "chain", empty_engine, CUSTOMER, locations=(), options=options)

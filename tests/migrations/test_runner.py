@@ -58,6 +58,7 @@ def test_unknown_revision_is_rejected_before_connecting(to: str) -> None:
             run()
 
 
+@pytest.mark.extended
 def test_migrate_continues_after_offline_sql(empty_engine: Engine) -> None:
     before = list_objects(empty_engine)
 
@@ -94,6 +95,7 @@ def test_invalid_database_is_rejected_without_leaking_password(database: Any, re
     assert "s3cret" not in str(raised.value)
 
 
+@pytest.mark.extended
 def test_stamp_lets_migrate_manage_table(empty_engine: Engine) -> None:
     before = list_objects(empty_engine)
     metadata.create_all(empty_engine)

@@ -71,6 +71,7 @@ def test_rows_are_converted_in_both_directions(empty_engine: Engine, tmp_path: P
     assert read(empty_engine) == new
 
 
+@pytest.mark.extended
 def test_job_continues_after_the_upgrade(empty_engine: Engine, make_queue: MakeQueue) -> None:
     migrate(empty_engine, to=PREVIOUS)
     insert_old_steps(empty_engine)

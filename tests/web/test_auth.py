@@ -99,6 +99,7 @@ def test_authorize_callback_controls_access() -> None:
         return Grant(Role.READ, user) if user else None
 
     app = make_client(authorize=authorize)
+    app.set_cookie(auth.CSRF_COOKIE, CSRF_TOKEN)
 
     assert get_status(app) == 403
     assert get_status(app, headers={"X-User": "ada"}) == 200

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+import pytest
 from sqlalchemy import Engine
 
 from sqlalchemy_brooq.db.sql.dependencies import FAILURE_PREFIX
@@ -16,6 +17,7 @@ def buttons(api: ApiClient, path: str) -> set[str]:
     return set(re.findall(r'id="(replay|restart|confirm|(?:replay|retry|cancel)-matching)"', api.get_page(path)))
 
 
+@pytest.mark.extended
 def test_canceled_descendant_links_to_the_failed_ancestor(engine: Engine, api: ApiClient) -> None:
     (root,) = insert_jobs(engine, "dead")
     job_id = root
@@ -28,6 +30,7 @@ def test_canceled_descendant_links_to_the_failed_ancestor(engine: Engine, api: A
     assert buttons(api, "/jobs/bulk?action=replay&everything=1&state=canceled") == set()
 
 
+@pytest.mark.extended
 def test_no_replay_while_the_unique_key_is_taken(engine: Engine, api: ApiClient) -> None:
     dead, holder = (insert_jobs(engine, state, unique_key="'k'")[0] for state in ("dead", "pending"))
 
@@ -35,6 +38,7 @@ def test_no_replay_while_the_unique_key_is_taken(engine: Engine, api: ApiClient)
     assert f'href="/jobs/{holder}"' in api.get_page(f"/jobs/{dead}")
 
 
+@pytest.mark.extended
 def test_only_a_job_with_steps_can_start_over(engine: Engine, api: ApiClient) -> None:
     (job_id,) = insert_jobs(engine, "dead")
     paths = f"/jobs/{job_id}", f"/jobs/bulk?action=replay&id={job_id}"
@@ -55,6 +59,7 @@ def test_actions_for_all_matches_depend_on_the_jobs(engine: Engine, api: ApiClie
     assert buttons(api, "/jobs") == {"cancel-matching", "retry-matching", "replay-matching"}
 
 
+@pytest.mark.extended
 def test_sleeping_jobs_cannot_be_run_now(engine: Engine, api: ApiClient) -> None:
     insert_jobs(engine, "pending", available_at="now() + interval '2 h'")
     with engine.begin() as connection:

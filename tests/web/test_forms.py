@@ -18,6 +18,7 @@ def client() -> FlaskClient:
     return make_client(anonymous=Role.READ)
 
 
+@pytest.mark.extended
 @given(st.integers(1, 40))
 def test_previous_link_never_leads_to_wrong_page(page_count: int) -> None:
     page = Pagination()
@@ -45,6 +46,7 @@ def test_form_keeps_only_filled_fields() -> None:
     assert form.replayable_states == {"done", "dead"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("query", "message"),
     [

@@ -55,6 +55,7 @@ def step_rows(page: str) -> list[str]:
     return [" ".join(html.unescape(re.sub("<.+?>", " ", row)).split()) for row in rows]
 
 
+@pytest.mark.extended
 def test_fan_out_links_to_the_dead_job_that_canceled_its_child(engine: Engine) -> None:
     done, (dead,) = insert_jobs(engine, "done", count=5), insert_jobs(engine, "dead")
     (ignored,) = insert_jobs(engine, "dead", topic="optional")
@@ -69,6 +70,7 @@ def test_fan_out_links_to_the_dead_job_that_canceled_its_child(engine: Engine) -
     }
 
 
+@pytest.mark.extended
 def test_rows_from_plain_sql_do_not_break_the_graph(engine: Engine) -> None:
     (first,) = insert_jobs(engine, "pending", topic="<b>", meta="jsonb_build_object('replays', 'nonsense')")
     second = insert_child(engine, first, [UUID(int=1)])
@@ -80,6 +82,7 @@ def test_rows_from_plain_sql_do_not_break_the_graph(engine: Engine) -> None:
     }
 
 
+@pytest.mark.extended
 def test_steps_end_where_the_job_stands(engine: Engine) -> None:
     insert_sample_steps(engine)
     path = f"/jobs/{STEPS_JOB_ID}"
@@ -95,11 +98,12 @@ def test_steps_end_where_the_job_stands(engine: Engine) -> None:
     assert step_rows(ApiClient(engine).get_page(path))[-1].startswith("Next step stopped here failed; a replay keeps")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("state", "meta", "repeated"),
     [
         ("dead", {"ended_by_step": True}, ["last"]),
-        pytest.param("canceled", {}, [], marks=pytest.mark.extended),
+        ("canceled", {}, []),
     ],
 )
 def test_page_says_which_failed_steps_a_replay_repeats(

@@ -25,6 +25,7 @@ PAGE = "/topic?name=t"
 MARKUP = "<img src=x>"
 
 
+@pytest.mark.extended
 def test_holds_are_shown(engine: Engine, api: ApiClient) -> None:
     insert_worker(engine)
     run_sql(engine, f"INSERT INTO brooq_hold VALUES ('t', {LATER})")
@@ -80,7 +81,8 @@ def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
     assert "Shrinking" in api.get_page("/topic?name=u")
 
 
-@pytest.mark.parametrize("state", ["pending", pytest.param("processing", marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("state", ["pending", "processing"])
 def test_crash_loop_is_trouble(engine: Engine, api: ApiClient, state: str) -> None:
     insert_jobs(engine, state, topic="a", requeues="2", available_at=LATER)
     insert_jobs(engine, "done", topic="a", requeues="7")
@@ -96,7 +98,8 @@ def test_crash_loop_is_trouble(engine: Engine, api: ApiClient, state: str) -> No
     assert f"{job_id} keeps killing its worker" in invoke("stats", url=engine.url).out
 
 
-@pytest.mark.parametrize("max_exact", [100, pytest.param(1, marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("max_exact", [100, 1])
 def test_replayed_jobs_are_not_open(
     engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch, max_exact: int
 ) -> None:
@@ -114,6 +117,7 @@ def test_replayed_jobs_are_not_open(
     assert invoke_json(engine.url, "stats")[0]["dead"] == 1
 
 
+@pytest.mark.extended
 def test_keys_with_the_most_ready_jobs(engine: Engine, api: ApiClient) -> None:
     insert_worker(engine)
     ready = insert_jobs(engine, "pending", count=12, concurrency_key=f"' acme&{MARKUP}'")
@@ -147,6 +151,7 @@ def test_keys_of_a_large_backlog_are_sampled(engine: Engine, api: ApiClient, mon
     assert keys["largest"][0]["ready"] == pytest.approx(3_000, rel=0.5)
 
 
+@pytest.mark.extended
 def test_large_day_is_estimated_except_for_dead_jobs(
     engine: Engine, api: ApiClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -72,6 +72,7 @@ def test_replacement_starts_at_once_and_is_healthy(tmp_path: Path) -> None:
         assert supervisor.end() == 0
 
 
+@pytest.mark.extended
 def test_failed_start_beside_a_retiring_process_is_repeated_after_its_exit(tmp_path: Path) -> None:
     setup = "parent.MIN_RESTART_DELAY = parent.MAX_RESTART_DELAY = 600"
     with RunningSupervisor(tmp_path, TAKE_LOCK + RETIRING_WORKER, 1, setup=setup) as supervisor:
@@ -107,6 +108,7 @@ def test_replacement_waits_for_the_exit_after_max_memory(tmp_path: Path) -> None
         eventually(lambda: health(supervisor)[0] == 200)
 
 
+@pytest.mark.extended
 def test_sighup_first_stops_retiring_processes(tmp_path: Path) -> None:
     with RunningSupervisor(tmp_path, RETIRING_WORKER, 1) as supervisor:
         retire(supervisor, tmp_path, "stuck")
@@ -145,6 +147,7 @@ def test_other_workers_are_told_of_a_dead_worker(tmp_path: Path) -> None:
         assert supervisor.pids("told_at_start", 1) == [dead]
 
 
+@pytest.mark.extended
 def test_crashes_cause_no_growing_delay(tmp_path: Path) -> None:
     code = "settings()\nsend('worker', name='w')\nos._exit(2)"
     started_at = time.monotonic()

@@ -123,7 +123,8 @@ def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path) -> None:
         assert "a restart would fail too; shutting down" in supervisor.err
 
 
-@pytest.mark.parametrize("failure", ["send('broken')", pytest.param("pass", marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("failure", ["send('broken')", "pass"])
 def test_replacement_that_cannot_load_is_retried(tmp_path: Path, failure: str) -> None:
     broken = f"if os.path.exists('broken'):\n    {failure}\n    sys.exit(2)\n"
     with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER, processes=1) as supervisor:
