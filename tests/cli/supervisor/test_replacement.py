@@ -29,6 +29,20 @@ try:
 except OSError:
     sys.exit(2)
 """
+#: Records the dead workers that it is told of. On SIGUSR1, it exits like a task that calls ``os._exit(0)``.
+CRASHING_WORKER = """
+send("settings", listen=None, token=None, grace=0, lease=3600)
+for name in json.loads(lines.readline())["exited"]:
+    record("told_at_start", name)
+send("worker", name=str(os.getpid()))
+signal.signal(signal.SIGUSR1, lambda *_: os._exit(0))
+ready()
+for message in map(json.loads, lines):
+    for name in message.get("workers", ()):
+        record("told", name)
+"""
+#: The monotonic clock starts at boot, so soon after it, a duration could pass for a deadline.
+LONG_UPTIME = "import time; clock = time.monotonic; time.monotonic = lambda: clock() + 1e6"
 
 
 def retire(supervisor: RunningSupervisor, directory: Path, cause: str, number: int = 1) -> int:
@@ -58,6 +72,7 @@ def test_replacement_starts_at_once_and_is_healthy(tmp_path: Path) -> None:
         assert supervisor.end() == 0
 
 
+@pytest.mark.extended
 def test_failed_start_beside_a_retiring_process_is_repeated_after_its_exit(tmp_path: Path) -> None:
     setup = "parent.MIN_RESTART_DELAY = parent.MAX_RESTART_DELAY = 600"
     with RunningSupervisor(tmp_path, TAKE_LOCK + RETIRING_WORKER, 1, setup=setup) as supervisor:
@@ -93,6 +108,7 @@ def test_replacement_waits_for_the_exit_after_max_memory(tmp_path: Path) -> None
         eventually(lambda: health(supervisor)[0] == 200)
 
 
+@pytest.mark.extended
 def test_sighup_first_stops_retiring_processes(tmp_path: Path) -> None:
     with RunningSupervisor(tmp_path, RETIRING_WORKER, 1) as supervisor:
         retire(supervisor, tmp_path, "stuck")
@@ -119,6 +135,19 @@ def test_process_that_retires_during_its_rolling_restart_is_stopped(tmp_path: Pa
         assert supervisor.pids(count=2) == supervisor.pids("started", 2)
 
 
+def test_other_workers_are_told_of_a_dead_worker(tmp_path: Path) -> None:
+    """They requeue its jobs, which would otherwise wait until their leases expire."""
+    with RunningSupervisor(
+        tmp_path, CRASHING_WORKER, setup=f"{LONG_UPTIME}; parent.MIN_RESTART_DELAY = 0"
+    ) as supervisor:
+        dead, _ = supervisor.pids()
+        os.kill(dead, signal.SIGUSR1)
+
+        assert supervisor.pids("told", 1) == [dead]
+        assert supervisor.pids("told_at_start", 1) == [dead]
+
+
+@pytest.mark.extended
 def test_crashes_cause_no_growing_delay(tmp_path: Path) -> None:
     code = "settings()\nsend('worker', name='w')\nos._exit(2)"
     started_at = time.monotonic()

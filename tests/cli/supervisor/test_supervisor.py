@@ -32,6 +32,15 @@ def test_error_in_first_worker_exits_with_its_code(tmp_path: Path, code: int) ->
         assert len(supervisor.events("started")) == 1
 
 
+def test_supervisor_imports_neither_sqlalchemy_nor_click(tmp_path: Path) -> None:
+    setup = "import atexit; atexit.register(lambda: print('imported:', {'sqlalchemy', 'click'} & set(sys.modules)))"
+    with RunningSupervisor(tmp_path, "run(listen=['127.0.0.1', 0])", 1, setup=setup) as supervisor:
+        supervisor.announcement()
+
+        assert supervisor.end() == 0
+        assert "imported: set()" in supervisor.out
+
+
 @pytest.mark.parametrize(
     ("code", "expected"),
     [(0, "exited with code 0"), (-9, "was killed by SIGKILL"), (-40, "was killed by signal 40")],
@@ -114,7 +123,8 @@ def test_fatal_error_exits_when_no_worker_is_left(tmp_path: Path) -> None:
         assert "a restart would fail too; shutting down" in supervisor.err
 
 
-@pytest.mark.parametrize("failure", ["send('broken')", pytest.param("pass", marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("failure", ["send('broken')", "pass"])
 def test_replacement_that_cannot_load_is_retried(tmp_path: Path, failure: str) -> None:
     broken = f"if os.path.exists('broken'):\n    {failure}\n    sys.exit(2)\n"
     with RunningSupervisor(tmp_path, broken + GRACEFUL_WORKER, processes=1) as supervisor:
