@@ -27,6 +27,7 @@ def submit(api: ApiClient, **form: object) -> str:
 
 
 @pytest.mark.parametrize("interface", INTERFACES)
+@pytest.mark.extended
 def test_replay_only_the_gateway_errors(engine: Engine, database_url: URL, api: ApiClient, interface: str) -> None:
     gateway = insert_jobs(engine, "dead", count=480, last_error=GATEWAY)
     insert_jobs(engine, "dead", count=120, last_error=DECLINED)

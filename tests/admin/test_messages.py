@@ -15,7 +15,7 @@ from tests.support.commands import invoke
 from tests.support.dashboard import audit_lines, log_in
 from tests.support.queues import MakeQueue
 from tests.support.rows import insert_jobs
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, job_row
 from tests.support.web import READ_TOKEN, ApiClient, bearer
 
 NAME = "<img src=x>"
@@ -40,7 +40,8 @@ def test_job_receives_messages_from_operators(engine: Engine, api: ApiClient, ma
     queue.register("t", wait)
     (job_id,) = insert_jobs(engine, "pending")
     queue.start()
-    eventually(lambda: "Send message" in api.get_page(f"/jobs/{job_id}"))
+    eventually(lambda: job_row(engine, job_id)["receiving"])  # before the first request, whose result is cached
+    assert "Send message" in api.get_page(f"/jobs/{job_id}")
 
     assert "Message sent" in submit(api, job_id, '{"ok": true}').text
     assert api.post(f"jobs/{job_id}/send", {"name": "api", "value": None}) == {"job_id": str(job_id)}

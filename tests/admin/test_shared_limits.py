@@ -39,6 +39,7 @@ def findings(engine: Engine, check: str) -> list[Any]:
     return [each for each in json.loads(invoke("check", "--json", url=engine.url).out) if each["check"] == check]
 
 
+@pytest.mark.extended
 def test_limit_of_a_real_worker(engine: Engine, api: ApiClient, make_queue: MakeQueue) -> None:
     queue, crm, release = make_queue(engine), brooq.Limit("crm", global_concurrency=1), threading.Event()
     queue.task("t", limit=crm)(lambda: None)

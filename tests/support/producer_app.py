@@ -98,7 +98,7 @@ def commit_keyed_job(engine: Engine, key: str = "K") -> UUID:
         return brooq.enqueue(session, keyed_job(key, "existing")).id
 
 
-def listen_once(session: Session, name: str, listener: Callable[[], None]) -> None:
+def listen_once(session: Session, name: str, listener: Callable[[], object]) -> None:
     event.listen(session, name, lambda *_: listener(), once=True)
 
 

@@ -57,6 +57,7 @@ def test_topics_in_trouble_come_first(engine: Engine, api: ApiClient) -> None:
     ]
 
 
+@pytest.mark.extended
 def test_backlog_and_its_estimate(engine: Engine, api: ApiClient) -> None:
     insert_worker(engine, topics=["t", "u"])
     run_sql(

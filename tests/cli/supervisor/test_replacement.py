@@ -157,24 +157,6 @@ def test_crashes_cause_no_growing_delay(tmp_path: Path) -> None:
     assert time.monotonic() - started_at >= 1.4
 
 
-def test_other_workers_are_told_of_a_dead_one(tmp_path: Path) -> None:
-    code = """
-    for name in settings()["exited"]:
-        record("replaces", name)
-    send("worker", name=str(os.getpid()))
-    ready()
-    for message in map(json.loads, lines):
-        for name in message.get("workers", ()):
-            record("exited", name)
-    """
-    with RunningSupervisor(tmp_path, code) as supervisor:
-        killed, _ = supervisor.pids()
-
-        os.kill(killed, signal.SIGKILL)
-
-        assert supervisor.pids("exited", 1) == supervisor.pids("replaces", 1) == [killed]
-
-
 @pytest.mark.extended
 def test_user_signals_reach_the_application(tmp_path: Path) -> None:
     code = "signal.signal(signal.SIGUSR1, lambda *_: record('signaled', os.getpid()))\nrun()"

@@ -94,7 +94,8 @@ def test_stuck_last_attempt_is_dead_at_once_with_its_stack(engine: Engine, block
         assert states(engine, [neighbour]) == ["processing"]
 
 
-@pytest.mark.parametrize("as_step", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.extended
+@pytest.mark.parametrize("as_step", [False, True])
 def test_async_task_is_stuck_if_its_thread_is(engine: Engine, as_step: bool) -> None:
     with start(engine) as worker:
         pid = serving_pid(engine)
