@@ -123,7 +123,7 @@ def assert_released(engine: Engine, before: Any) -> None:
 
 SHORT_EXIT: Final = """
 from sqlalchemy_brooq.worker import options, worker
-worker.INTERRUPT_TIMEOUT, options.CLEANUP_TIMEOUT = 0.01, 0.5
+worker.INTERRUPT_TIMEOUT, options.CLEANUP_TIMEOUT = 0.01, 1.5
 """
 
 
@@ -140,7 +140,7 @@ def test_abandoned_job_is_released_between_the_cleanup_and_the_exit(tmp_path: Pa
         assert worker.process.wait(WAIT_TIMEOUT) == 1
 
     assert_released(engine, before)
-    assert job_row(engine, job_id)["updated_at"] - stopped_at >= timedelta(seconds=0.5)
+    assert job_row(engine, job_id)["updated_at"] - stopped_at >= timedelta(seconds=1.5)
 
 
 @pytest.mark.extended

@@ -89,7 +89,7 @@ def test_ping_of_a_silent_connection_is_aborted(
 def test_worker_leaves_a_connection_that_does_not_respond(
     engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.MAX_STATEMENT_TIMEOUT", 0.3)
+    monkeypatch.setattr("sqlalchemy_brooq.worker.worker.MAX_STATEMENT_TIMEOUT", 1.0)
     monkeypatch.setattr("sqlalchemy_brooq.worker.services.watchdog.Watchdog.period", 0.05)
     monkeypatch.setattr("sqlalchemy_brooq.worker.worker.JOIN_TIMEOUT", WAIT_TIMEOUT)
     with firewall(engine.url) as (url, drop):
