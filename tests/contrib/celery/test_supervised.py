@@ -102,6 +102,7 @@ def test_log_says_which_abandoned_task_will_run_again(
     assert supervisor.process.wait(WAIT_TIMEOUT) == 1
     lines = [line for line in supervisor.err.splitlines() if "was abandoned" in line]
     assert {"early" in line: "run again" in line for line in lines} == {True: False, False: True}
+    assert {"early" in line: "has no acks_late" in line for line in lines} == {True: True, False: False}
 
 
 @pytest.mark.extended
