@@ -24,6 +24,7 @@ jobs:
           - { environment: py, python: "3.11" }
           - { environment: extended, python: "3.11" }
           - { environment: slow, python: "3.11" }
+          - { environment: chaos, python: "3.11" }
           - { environment: "lint,types,docs", python: "3.11" }
           - { environment: coverage, python: "3.11" }
           # No test has run on macOS yet.
@@ -44,7 +45,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - name: Install the programs for the slow tests
-        if: matrix.environment == 'slow'
+        if: matrix.environment == 'slow' || matrix.environment == 'chaos'
         run: |
           sudo apt-get update
           grep -v '^#' .ci/packages | xargs sudo apt-get install -y --no-install-recommends

@@ -140,8 +140,7 @@ class _Run:
                 running, left, exit_codes = self._deploy()
                 eventually(lambda: self._auditor.rejected_payloads() >= MAX_ATTEMPTS)
                 exit_codes += self._pool.upgrade()
-                while not self._is_done():
-                    self._wait_for_progress()
+                eventually(self._is_done, message="some jobs did not finish", progress=self._auditor.done)
                 duration = time.monotonic() - started
                 exit_codes += self._pool.stop()
         finally:
@@ -180,11 +179,6 @@ class _Run:
 
     def _is_done(self) -> bool:
         return self._producer.finished and not self._auditor.unfinished()
-
-    def _wait_for_progress(self) -> None:
-        """Fail if the workers stall. A deadline for all remaining jobs would depend on the speed of the machine."""
-        done = self._auditor.done()
-        eventually(lambda: self._auditor.done() > done or self._is_done(), message="some jobs did not finish")
 
     def _deploy(self) -> tuple[int, int, list[int]]:
         """Restart all workers. Return the number of jobs that they held before and after, and their exit codes."""

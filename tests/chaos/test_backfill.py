@@ -12,7 +12,7 @@ from sqlalchemy import NullPool, create_engine, text
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.migrations import migrate
-from tests.support.commands import RunningWorker, brooq_worker, render_url
+from tests.support.commands import RunningWorker, render_url
 from tests.support.local_postgres import LocalPostgres
 from tests.support.waiting import eventually, job_row
 
@@ -77,9 +77,12 @@ def test_every_row_is_written_once(postgres_server: LocalPostgres, tmp_path: Pat
         with engine.connect() as connection:
             return list(connection.execute(text(sql)))
 
+    def count_batches() -> int:
+        return len(query("SELECT FROM batch"))
+
     def wait_for_batches(count: int) -> None:
-        target = len(query("SELECT FROM batch")) + count
-        eventually(lambda: len(query("SELECT FROM batch")) >= target)
+        target = count_batches() + count
+        eventually(lambda: count_batches() >= target)
 
     for _ in range(2):
         with RunningWorker("app:queue", cwd=tmp_path, **variables):  # ends with SIGKILL
@@ -104,7 +107,11 @@ def test_every_row_is_written_once(postgres_server: LocalPostgres, tmp_path: Pat
             job_id = brooq.replay(connection, job_id).id
         wait_for_batches(5)
         assert worker.end() == 0
-    assert brooq_worker("run", "app:queue", "--burst", cwd=tmp_path, **variables).code == 0
+
+    with RunningWorker("app:queue", "--burst", cwd=tmp_path, **variables) as worker:
+        eventually(lambda: worker.process.poll() is not None, message="the backfill stalled", progress=count_batches)
+        assert worker.process.returncode == 0
+        assert "Traceback" not in worker.out + worker.err
 
     row = job_row(engine, job_id)
     assert (row["state"], row["progress"]["done"]) == ("done", ROWS)

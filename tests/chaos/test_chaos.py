@@ -8,7 +8,7 @@ from tests.chaos.faults import MIN_FREEZES_PAST_LEASE
 from tests.chaos.run import Plan, Report, run
 from tests.chaos.workload import MAX_ATTEMPTS
 
-# The run fails by itself if it stalls, but takes several times as long beside other tests.
+# The run fails by itself if it stalls, but takes several times as long on a busy machine.
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1500)]
 
 

@@ -151,7 +151,9 @@ def test_fan_out_survives_pauses_recycling_kills_and_retention(engine: Engine, t
         eventually(lambda: supervisor.err.count("has retired") >= MIN_RECYCLED)
         with Session(engine) as session, session.begin():
             session.get_one(brooq.Schedule, "tick").paused = True
-        eventually(lambda: not count(engine, "job"), message="jobs are stranded")
+        eventually(
+            lambda: not count(engine, "job"), message="jobs are stranded", progress=lambda: count(engine, "done")
+        )
         assert supervisor.end(timeout=60) == 0
 
     assert {name: found for name, rows in VIOLATIONS.items() if (found := count(engine, rows))} == {}

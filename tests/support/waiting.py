@@ -21,15 +21,26 @@ LATENCY_TRIES: Final = 5
 MAX_VALUE_LENGTH: Final = 2000
 
 
-def eventually(predicate: Callable[[], T], timeout: float = WAIT_TIMEOUT, message: str = "condition not met") -> T:
+def eventually(
+    predicate: Callable[[], T],
+    timeout: float = WAIT_TIMEOUT,
+    message: str = "condition not met",
+    progress: Callable[[], int] = lambda: 0,
+) -> T:
     """Poll *predicate* and return its first true value, or fail after *timeout* seconds.
+
+    To wait for a large amount of work, pass *progress*, which counts the work that is done. The timeout starts again
+    whenever that count rises, so the wait fails if the work stalls, but not because the machine is slow.
 
     A slow predicate is polled less often, to leave CPU time for the code under test.
     """
     __tracebackhide__ = True
     deadline = time.monotonic() + timeout
     started = time.monotonic()
+    done = 0
     while not (value := predicate()):
+        if (count := progress()) > done:
+            done, deadline = count, time.monotonic() + timeout
         finished = time.monotonic()
         if finished > deadline:
             pytest.fail(f"{message}: still {value!r} after {timeout:g} s\n{_explain(predicate)}")
