@@ -541,5 +541,7 @@ def _try_copy(connection: Connection, rows: Sequence[InsertParams]) -> dict[Job,
         with savepoint(connection):
             copy_jobs(connection, [(row.id, row.topic, row.priority, row.payload, row.meta) for row in basic.values()])
     except (psycopg.Error, UnicodeError, IncompleteCopyError):
+        if connection.invalidated:  # a handle_error listener has raised the driver's error for a lost connection
+            raise
         return {}
     return basic

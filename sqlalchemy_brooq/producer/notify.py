@@ -150,11 +150,16 @@ def _send(transactions: Transactions, notifications: list[dict[str, Any]], diale
 
 
 @contextmanager
-def _ignore_failure(dialect: Dialect) -> Iterator[None]:
-    """Suppress the error of a notification, and log it unless the previous notification failed too."""
+def _ignore_failure(dialect: Dialect, *, committing: Connection | None = None) -> Iterator[None]:
+    """Suppress the error of a notification, and log it unless the previous notification failed too.
+
+    The error is raised if it has invalidated the connection that is *committing*, because the transaction is then lost.
+    """
     try:
         yield
-    except Exception as error:  # noqa: BLE001 - the application's listeners may raise anything
+    except Exception as error:  # the application's listeners may raise anything
+        if committing is not None and committing.invalidated:
+            raise
         if dialect not in _failing:
             log.warning("could not notify the workers, which will find the jobs by polling: %s", format_error(error))
         _failing.add(dialect)
@@ -220,7 +225,7 @@ class _ConnectionState:
                 # Only the notification may fail. After an error of the savepoint itself, COMMIT would roll back.
                 savepoint = connection.begin_nested()
                 end_savepoint = savepoint.rollback
-                with _ignore_failure(connection.dialect):
+                with _ignore_failure(connection.dialect, committing=connection):
                     connection.execute(notify(), parameters)
                     end_savepoint = savepoint.commit
                 end_savepoint()

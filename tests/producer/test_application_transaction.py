@@ -8,12 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from sqlalchemy import Engine, event, insert, select, text
+from sqlalchemy import Connection, Engine, event, insert, select, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.producer.notify import JobChanges
 from tests.support.catalogs import run_sql
+from tests.support.commit_faults import terminate_backend
 from tests.support.entry_points import create_job_in_state, open_transaction, via_enqueue_many
 from tests.support.producer_app import Batch, Entry, Order, listen_once
 from tests.support.recording import committed_jobs
@@ -51,6 +54,23 @@ def test_failed_notification_does_not_fail_commit(engine: Engine, kind: str, cap
 
     assert [job.topic for job in committed_jobs(engine)] == ["a", "b"]
     assert [record.levelno for record in caplog.records] == ([] if kind == "host" else [logging.WARNING])
+
+
+@pytest.mark.parametrize("kind", ["connection", pytest.param("joined", marks=pytest.mark.extended)])
+def test_disconnect_during_notification_fails_commit_as_outage(
+    engine: Engine, kind: str, commits: list[JobChanges], caplog: pytest.LogCaptureFixture
+) -> None:
+    @event.listens_for(engine, "before_cursor_execute")
+    def disconnect(connection: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if "pg_notify" in statement:
+            terminate_backend(connection)
+
+    with pytest.raises(OperationalError) as caught, open_transaction(kind, engine) as session:
+        brooq.enqueue(session, Job("t"))
+
+    assert caught.value.connection_invalidated
+    assert (committed_jobs(engine), commits) == ([], [])
+    assert "could not notify" not in caplog.text
 
 
 def add_in_listener(session: Session, job: Job) -> None:

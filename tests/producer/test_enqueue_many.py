@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from weakref import WeakSet
 
+import psycopg
 import pytest
-from sqlalchemy import URL, Engine, create_engine, text
+from sqlalchemy import URL, Connection, Engine, create_engine, event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -17,8 +18,10 @@ from sqlalchemy.orm import Session
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, PayloadError
 from sqlalchemy_brooq.producer import api
+from tests.support.commit_faults import terminate_backend
 from tests.support.databases import IN_CURRENT_DATABASE, has_lock_waiter
 from tests.support.entry_points import invalid_job, via_enqueue_many
+from tests.support.host import Host
 from tests.support.producer_app import Base, Order
 from tests.support.recording import capture_commits, committed_jobs
 from tests.support.waiting import eventually
@@ -196,6 +199,16 @@ def test_disconnect_raises_operational_error(database_url: URL, engine: Engine, 
     with custom_engine.connect() as connection:
         assert connection.scalar(text("SELECT 1")) == 1
     custom_engine.dispose()
+
+
+def test_disconnect_raises_error_of_handle_error_listener(host: Host) -> None:
+    @event.listens_for(host.engine, "after_cursor_execute")
+    def disconnect(connection: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if statement.startswith("SAVEPOINT"):  # COPY comes next
+            terminate_backend(connection)
+
+    with pytest.raises(psycopg.OperationalError), host.request() as session:
+        brooq.enqueue_many(session, [Job("t") for _ in range(500)])
 
 
 def test_undo_keeps_rows_flushed_by_iterator(engine: Engine, session: Session, small_batches: None) -> None:
