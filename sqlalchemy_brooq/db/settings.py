@@ -85,8 +85,8 @@ def set_session_client_check(connection: Connection, timeout: SocketTimeout) -> 
                 is_set = pid == _reported_pid(driver) and current in ("0", interval)
                 if is_set:
                     connection.execute(set_client_check_interval(), {"interval": interval})
-        except DBAPIError as error:
-            if error.connection_invalidated:
+        except DBAPIError:
+            if connection.invalidated:
                 raise
             is_set = False  # the server cannot check its clients
         connection.info[_HAS_SESSION_CHECK] = is_set

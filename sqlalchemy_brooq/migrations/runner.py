@@ -273,10 +273,11 @@ def _connect_and_lock(database: Engine | URL | str, timeout: timedelta) -> Itera
         finally:
             try:
                 if not connection.invalidated:
-                    connection.rollback()
-                    connection.scalar(catalog_sql.advisory_unlock(LOCK_KEY))
-                    connection.execute(set_lock_timeout(local=False), {"limit": original})
-                    connection.commit()
+                    with standard_errors(engine.dialect):
+                        connection.rollback()
+                        connection.scalar(catalog_sql.advisory_unlock(LOCK_KEY))
+                        connection.execute(set_lock_timeout(local=False), {"limit": original})
+                        connection.commit()
             except DBAPIError:
                 connection.invalidate()  # disconnecting releases the lock too
 

@@ -23,11 +23,12 @@ from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.contrib.flask import init_app
 from sqlalchemy_brooq.testing import drain, rolled_back
 from tests.support.commands import environment, invoke, render_url
+from tests.support.commit_faults import terminate_backend
 from tests.support.logs import logged_events
 from tests.support.processes import ROOT
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows
 from tests.support.scripts import EXAMPLES
-from tests.support.waiting import WAIT_TIMEOUT, eventually
+from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 db = SQLAlchemy(engine_options={"poolclass": NullPool})
 
@@ -319,3 +320,17 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
 
     assert sorted(record.topic for record in logged_events(caplog, "WritesDiscarded")) == sorted(losing)
     assert count_by_state(engine) == {"done": len(losing | harmless) + 1, "dead": 1}
+
+
+@pytest.mark.extended
+def test_teardown_that_commits_on_a_lost_connection_fails_as_outage(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, max_attempts=1)
+    app = create_app(queue, engine.url)
+    app.teardown_appcontext(lambda _: db.session.commit())
+    queue.register("t", lambda _: terminate_backend(db.session.connection()))
+    (job_id,) = add_jobs(engine, Job("t"))
+
+    with queue:
+        eventually(all_settled(engine))
+
+    assert job_row(engine, job_id)["last_error"].startswith("OperationalError: ")

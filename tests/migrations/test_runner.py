@@ -7,7 +7,7 @@ import sys
 from typing import Any
 
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, event, inspect, text
+from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, event, inspect, text
 from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.schema import CreateSchema
@@ -18,7 +18,9 @@ from sqlalchemy_brooq.migrations import VERSION_TABLE, MigrationResult, migrate,
 from sqlalchemy_brooq.models import REVISION
 from tests.support.catalogs import LIBRARY_TABLES, list_objects, run_sql
 from tests.support.commands import environment
+from tests.support.commit_faults import terminate_backend
 from tests.support.databases import IN_CURRENT_DATABASE
+from tests.support.host import host_process
 from tests.support.migration_steps import stored_rows
 from tests.support.rows import insert_jobs
 from tests.support.waiting import WAIT_TIMEOUT
@@ -269,3 +271,19 @@ def test_downgrade_cancels_blocked_jobs(engine: Engine) -> None:
     migrate(engine, to="brooq0001")
 
     assert [values["state"] for *_, values in stored_rows(engine)] == ["canceled"]
+
+
+@pytest.mark.extended
+def test_disconnect_after_the_commit_is_not_an_error(empty_engine: Engine) -> None:
+    disconnects = []
+
+    @event.listens_for(empty_engine, "before_cursor_execute")
+    def disconnect(connection: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if "pg_advisory_unlock" in statement:
+            disconnects.append(statement)
+            terminate_backend(connection)
+
+    with host_process():  # its handle_error listener raises the driver's errors
+        assert migrate(empty_engine).changed
+
+    assert disconnects

@@ -13,14 +13,15 @@ from uuid import UUID
 
 import psycopg
 import pytest
-from sqlalchemy import URL, Engine, NullPool, create_engine, text
+from sqlalchemy import URL, Connection, Engine, NullPool, create_engine, event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.execution.guard import GuardedSession
-from tests.support.commit_faults import AtFirstCommit
+from tests.support.commit_faults import AtFirstCommit, terminate_backend
+from tests.support.host import host_process
 from tests.support.proxies import firewall, muted
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.sync_async import MakeHarness, only_async
@@ -186,3 +187,30 @@ def test_cancellation_during_commit_still_succeeds(make_harness: MakeHarness, ca
     eventually(lambda: harness.outcomes("t") == {"done": 1})
     assert (row["state"], row["attempts"], harness.notes(), commits.calls) == ("done", 1, [1], 1)
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+def test_outage_while_preparing_the_connection_costs_no_attempt(engine: Engine, make_queue: MakeQueue) -> None:
+    application_engine = create_engine(engine.url)
+    faults = ["disconnect", "refuse"]
+
+    @event.listens_for(application_engine, "before_cursor_execute")
+    def disconnect(connection: Connection, _cursor: Any, statement: str, *_: Any) -> None:
+        if "pg_backend_pid" in statement and "disconnect" in faults:
+            faults.remove("disconnect")
+            terminate_backend(connection)
+
+    @event.listens_for(application_engine, "do_connect")
+    def refuse(*_: Any) -> None:
+        if faults == ["refuse"]:
+            faults.clear()
+            raise psycopg.OperationalError("the server is restarting")
+
+    queue = make_queue(engine, options={"session_factory": sessionmaker(application_engine)}, max_attempts=1)
+    queue.register("t", lambda claim, session: None, transactional=True)
+    add_jobs(engine, brooq.Job("t"))
+
+    with host_process(), queue:  # its handle_error listener raises the driver's errors
+        eventually(all_settled(engine))
+    application_engine.dispose()
+
+    assert (count_by_state(engine), faults) == ({"done": 1}, [])
