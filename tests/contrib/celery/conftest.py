@@ -9,6 +9,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+from celery.backends.database import DatabaseBackend, SessionManager
 from sqlalchemy import Engine, select
 from sqlalchemy.orm import Session
 
@@ -26,8 +27,12 @@ SHOP = "tests.contrib.celery.shop"
 
 
 @pytest.fixture
-def make_app(engine: Engine, make_queue: MakeQueue) -> MakeApp:
+def make_app(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> MakeApp:
     """A factory of applications with a result backend in memory, and the queues ``celery`` and ``mail``."""
+    # In Celery 5.3, all database backends share this default argument. It remembers that the tables have been created,
+    # and that a worker has asked for pooled connections.
+    if DatabaseBackend.ResultSession.__defaults__ != (None,):
+        monkeypatch.setattr(DatabaseBackend.ResultSession, "__defaults__", (SessionManager(),))
 
     def make(queue: brooq.Queue | None = None, queues: Any = ("celery", "mail"), **settings: Any) -> Any:
         app = Celery("shop", queue=queue or make_queue(engine), queues=queues, priorities={0: 0, 9: 2})

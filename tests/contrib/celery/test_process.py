@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 from celery import signals
-from celery.backends.database.session import ResultModelBase
 from sqlalchemy import Engine, Pool, event, text
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -134,8 +133,6 @@ def test_start_names_what_is_lost(
 def test_retries_neither_warn_nor_open_connections(
     make_app: MakeApp, make_queue: MakeQueue, engine: Engine, caplog: Any, request: Any
 ) -> None:
-    with engine.begin() as connection:  # Celery 5.3 creates its tables only in the first database of a process
-        ResultModelBase.metadata.create_all(connection)
     app = make_app(make_queue(engine, workers=1), result_backend=f"db+{render_url(engine.url)}")
     connections, counts = [], []
 
