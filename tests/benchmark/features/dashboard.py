@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import html
+import math
 import re
 import time
 from collections.abc import Iterator
@@ -78,6 +79,10 @@ def fill(database: Database, jobs: int, fan_out: int) -> None:
     database.vacuum_and_checkpoint()
 
 
+class _QueryTimeoutError(Exception):
+    """A page is incomplete, because one of its queries exceeded the dashboard's ``statement_timeout``."""
+
+
 def _open_dashboard(engine: Engine) -> FlaskClient:
     """Return a dashboard that has cached no data. Its templates are compiled, which a process does only once."""
     app = create_app(brooq.Queue(engine), anonymous=Role.WRITE)
@@ -89,7 +94,8 @@ def _open_dashboard(engine: Engine) -> FlaskClient:
 def _get(client: FlaskClient, path: str) -> str:
     response = client.get(path)
     assert response.status_code == 200, response.text
-    assert not re.search('class="unknown"|took too long|took longer', response.text), f"a query of {path} timed out"
+    if re.search('class="unknown"|took too long|took longer', response.text):
+        raise _QueryTimeoutError(path)
     return response.text
 
 
@@ -113,11 +119,14 @@ def _find_pages(client: FlaskClient) -> dict[str, str]:
 
 
 def _time_first_load(engine: Engine, path: str) -> float:
-    """Return the milliseconds that a new dashboard takes for *path*."""
+    """Return the milliseconds that a new dashboard takes for *path*, or infinity if the page is incomplete."""
     client = _open_dashboard(engine)
     gc.collect()  # the garbage of the previous dashboard
     started = time.perf_counter()
-    _get(client, path)
+    try:
+        _get(client, path)
+    except _QueryTimeoutError:
+        return math.inf
     return (time.perf_counter() - started) * 1000
 
 
