@@ -72,7 +72,6 @@ def test_worker_runs_job_and_stops_on_sigterm(shop: Path, engine: Engine) -> Non
         assert re.search(r"^[\d-]{10} [\d:,]+ INFO    sqlalchemy_brooq\.worker: worker ", worker.err, re.MULTILINE)
 
 
-@pytest.mark.extended
 def test_killed_process_is_replaced_and_its_job_rerun(tmp_path: Path, engine: Engine) -> None:
     with start_workers(tmp_path, engine, "--workers", "1") as worker:
         worker.announcement()

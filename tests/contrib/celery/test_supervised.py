@@ -44,7 +44,6 @@ def supervise(engine: Engine, tmp_path: Path) -> Iterator[Supervise]:
         yield start
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("signum", [signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.extended)])
 def test_deploy_waits_only_for_celery_tasks(
     app: Any, engine: Engine, tmp_path: Path, supervise: Supervise, signum: int
@@ -144,7 +143,6 @@ def test_grace_counts_as_set_even_at_its_default_value() -> None:
     assert not has_default_grace(brooq.Config.from_env({"QUEUE_SHUTDOWN_GRACE": "30s"}))
 
 
-@pytest.mark.extended
 def test_time_limit_ends_a_call_that_holds_the_gil(app: Any, engine: Engine, supervise: Supervise) -> None:
     app.send_task("backtrack")
     supervisor = supervise("--lease=1h", setup="process._FROZEN_AFTER = 0.5")
