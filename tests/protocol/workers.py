@@ -61,9 +61,9 @@ class SteppedExecutor(Executor):
         super().__init__(*arguments, **options)
         self.submitted: list[Attempt] = []
 
-    def submit(self, attempts: Sequence[Attempt]) -> None:
+    def submit(self, attempts: Sequence[Attempt], *, for_spare_slot: bool = False) -> None:
         self.submitted += attempts
-        super().submit(attempts)
+        super().submit(attempts, for_spare_slot=for_spare_slot)
 
     def step(self, attempt: Attempt) -> None:
         self._run_sync(attempt)

@@ -175,7 +175,8 @@ class Dispatcher(Service):
         try:
             if result.claims:
                 # The lease starts with the statement. On a busy machine, connecting alone can outlast a lease.
-                self._submit(result, (result.sent_at or started_at) + self._lease)
+                lease_end = (result.sent_at or started_at) + self._lease
+                self._submit(result, lease_end, for_spare_slot=request is not None and request.for_spare_slot)
         finally:
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
@@ -189,7 +190,7 @@ class Dispatcher(Service):
         if released := {attempt.claim.topic for attempt in written if attempt.outcome is RELEASED_PREFETCHED}:
             self._store.notify(released)
 
-    def _submit(self, result: DispatchResult, lease_end: float) -> None:
+    def _submit(self, result: DispatchResult, lease_end: float, *, for_spare_slot: bool) -> None:
         """Pass the claimed jobs to the executor, and fail those whose payload could not be decoded."""
         attempts = [Attempt(claim, self.handlers[claim.topic], lease_end) for claim in result.claims]
         self._tracker.add(attempts)
@@ -199,7 +200,7 @@ class Dispatcher(Service):
                 if attempt.claim in errors and attempt.begin_settling():
                     self._tracker.fail(attempt, errors[attempt.claim])
             attempts = [attempt for attempt in attempts if attempt.claim not in errors]
-        self._executor.submit(_interleave(attempts))
+        self._executor.submit(_interleave(attempts), for_spare_slot=for_spare_slot)
 
     def _resolve_unwritten(self, attempts: list[Attempt]) -> None:
         """Handle skipped outcomes: the row is locked, an earlier write succeeded, or the lease is lost."""
