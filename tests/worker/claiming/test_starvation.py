@@ -95,10 +95,10 @@ def test_lower_priority_gets_the_slots_that_urgent_tasks_cannot_use(limit: Calla
     [(4, "auto", 0), (2, 4, 1), (2, 0, 1), pytest.param(8, 4, 0, marks=extended)],
 )
 def test_overdue_task_gets_ordinary_slots_beside_quick_jobs(slots: int, prefetch: Any, priority: int) -> None:
-    tasks = [Task("email", 0.05, slow_jobs=FIRST, timeout=0.2), Task("quick", 0.03)]
-    emails = Arrivals("email", 1, priority), Arrivals("email", 5, priority, at=2)
+    tasks = [Task("email", 0.05, slow_jobs=FIRST, timeout=0.2), Task("quick", 0.05)]
+    emails = Arrivals("email", 1, priority), Arrivals("email", 5, priority, at=3)
 
-    assert simulate(slots, tasks, *emails, Arrivals("quick"), prefetch=prefetch).run(4)["email"] == 6
+    assert simulate(slots, tasks, *emails, Arrivals("quick"), prefetch=prefetch).run(5)["email"] == 6
 
 
 def test_job_for_the_spare_slot_leaves_a_slot_that_is_freed_during_its_claim() -> None:
@@ -127,6 +127,30 @@ def test_task_that_begins_to_hang_does_not_take_every_slot(first_jobs: int) -> N
     worker = Simulation(Workload(2, tasks, [Arrivals("first", first_jobs), *second, Arrivals("email", 1, at=4)]))
 
     assert worker.run(5) == {"first": first_jobs, "second": 2, "email": 1}
+
+
+@extended
+@pytest.mark.parametrize(("limit", "emails"), [(None, 0), (brooq.Limit("provider", global_concurrency=50), 1)])
+def test_tasks_of_one_provider_leave_the_spare_slot_only_if_they_share_a_limit(
+    limit: brooq.Limit | None, emails: int
+) -> None:
+    tasks = [*(Task(topic, 300, limit=limit, timeout=1) for topic in "abc"), Task("email", 0.05)]
+    worker = simulate(2, tasks, *map(Arrivals, "abc"), Arrivals("email", 1, at=5))
+
+    assert worker.run(10)["email"] == emails
+
+
+@extended
+@pytest.mark.parametrize(("bulk_priority", "reports"), [(0, 1), (-1, 2)])
+def test_task_with_a_slow_job_gets_the_second_of_two_slots_only_from_a_lower_priority(
+    bulk_priority: int, reports: int
+) -> None:
+    tasks = [Task("report", 0.05, slow_jobs=FIRST), Task("bulk", 0.05)]
+    worker = simulate(
+        2, tasks, Arrivals("report", 1), Arrivals("report", 1, at=1), Arrivals("bulk", ENDLESS, bulk_priority)
+    )
+
+    assert worker.run(5)["report"] == reports
 
 
 def test_spare_slot_is_free_again_in_the_next_outage() -> None:
