@@ -185,7 +185,8 @@ class Properties:
         """Return whether a slot remains for *backlog* if each other backlog gets all that it may get first."""
         owner = self._owners[backlog.topic]
         empty = self._workload.slots - self._claimed.total()
-        if self._has_spare_slot() and owner not in self._overdue_owners():
+        are_all_taken = len(self._running) >= self._workload.slots  # only then is the spare slot offered
+        if are_all_taken and self._has_spare_slot() and owner not in self._overdue_owners():
             empty += 1
         for rival, jobs in startable.items():
             if empty <= 0:
