@@ -83,6 +83,15 @@ def test_one_slower_topic_does_not_end_prefetching() -> None:
     assert sum(run_times[branch.backlog.topic] * branch.limit for branch in request.branches) / SLOTS < 0.1
 
 
+def test_no_job_is_prefetched_past_a_slow_topic() -> None:
+    prefetch, run_times = AutoPrefetch(slots=1), {"ping": 0.001, "report": 2.0, "thumbnail": 0.05}
+    for topic, seconds in list(run_times.items()) * STREAK_PER_JOB:
+        with fake_claim(topic=topic) as claim:
+            prefetch.record(claim, seconds)
+
+    assert prefetch.plan([Backlog(0, topic) for topic in run_times], [], 0.0) == ([Backlog(0, "ping")], 3)
+
+
 def after_streak(seconds: float) -> AutoPrefetch:
     """Return a policy that has seen a long streak of jobs of ``t`` that took this many *seconds*."""
     prefetch = AutoPrefetch(SLOTS, with_max_requeues=["fragile"])
