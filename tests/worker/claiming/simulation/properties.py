@@ -122,6 +122,9 @@ class Properties:
                 del self._known_at[backlog]
         for backlog, wait in self._waits.items():
             self._count_passes(backlog, wait, served)
+            # A member is not offered a slot while a more urgent sibling could use the same place in their Limit.
+            if any(self._is_urgent_sibling(each, backlog) for each in served):
+                wait.beside_empty_slot_since = None
         for claim in claims:
             if self._room(claim.topic) < 1:
                 self._fail(f"Safety: {claim.topic} exceeds its limits")
@@ -176,6 +179,10 @@ class Properties:
                 wait.beside_empty_slot_since = now
             elif (seconds := now - wait.beside_empty_slot_since) > self._max_wait(backlog.topic):
                 self._fail(f"No wait beside an empty slot: {backlog} has waited for {seconds:.3f} s")
+
+    def _is_urgent_sibling(self, other: Backlog, backlog: Backlog) -> bool:
+        is_sibling = other.topic != backlog.topic and self._owners[other.topic] == self._owners[backlog.topic]
+        return is_sibling and other.priority > backlog.priority
 
     def _max_wait(self, topic: str) -> float:
         seconds = STATEMENTS_PER_TOPIC * len(self._tasks) * self._workload.statement_time
