@@ -21,7 +21,7 @@ from sqlalchemy.orm import scoped_session, sessionmaker
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.contrib.flask import init_app
-from sqlalchemy_brooq.testing import drain, rolled_back
+from sqlalchemy_brooq.testing import drain, rolled_back, run_job
 from tests.support.commands import environment, invoke, render_url
 from tests.support.commit_faults import terminate_backend
 from tests.support.logs import logged_events
@@ -42,7 +42,18 @@ def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
     return app
 
 
-@pytest.mark.parametrize("status", [200, 400, 500])
+def write(session: Any = db.session, *, commits: bool = False) -> Any:
+    """Insert a row that `count_written` counts."""
+    session.execute(text("INSERT INTO job (topic, state) VALUES ('written', 'done')"))
+    if commits:
+        session.commit()
+
+
+def count_written(engine: Engine) -> int:
+    return count_rows(engine, "job WHERE topic = 'written'")
+
+
+@pytest.mark.parametrize("status", [200, 400, pytest.param(500, marks=pytest.mark.extended)])
 def test_only_a_successful_view_is_warned_of_a_missing_commit(
     engine: Engine, caplog: pytest.LogCaptureFixture, status: int
 ) -> None:
@@ -285,15 +296,104 @@ def test_single_slot_keeps_an_inherited_context(engine: Engine, make_queue: Make
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_single_slot_reports_the_lost_write_of_a_finished_step(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    async def awork(claim: brooq.Claim) -> None:
+        await claim.astep("write", write)
+        raise ConnectionError
+
+    queue = make_queue(engine, workers=1, max_attempts=1)
+    queue.register("t", awork if kind == "async" else lambda claim: (claim.step("write", write), 1 / 0))
+    add_jobs(engine, Job("t"))
+
+    with create_app(brooq.Queue(), engine.url).app_context():
+        db.session.execute(text("SELECT 1"))
+        with queue:
+            eventually(all_settled(engine))
+        assert not db.session().in_transaction()
+
+    assert len(logged_events(caplog, "WritesDiscarded")) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["sync", "async"])
+@pytest.mark.parametrize("context", ["init_app", "inherited", "inherited by one slot"])
+def test_task_may_leave_contexts_pushed(engine: Engine, make_queue: MakeQueue, context: str, kind: str) -> None:
+    queue = make_queue(engine, workers=1 if context == "inherited by one slot" else 2)
+    app = create_app(queue if context == "init_app" else brooq.Queue(), engine.url)
+
+    def work(claim: brooq.Claim) -> None:
+        write(commits=claim.attempt > 1)
+        create_app(brooq.Queue(), engine.url).app_context().push()
+        create_app(brooq.Queue(), engine.url).test_request_context().push()
+        if claim.attempt == 1:
+            raise ConnectionError
+        write(commits=True)
+
+    async def awork(claim: brooq.Claim) -> None:
+        work(claim)
+
+    queue.register("t", awork if kind == "async" else work)
+    (job_id,) = add_jobs(engine, Job("t"))
+    with app.app_context():
+        db.session.execute(text("SELECT 1"))
+        with queue:
+            eventually(all_settled(engine))
+
+    assert "{state} {attempts}".format_map(job_row(engine, job_id)) == "done 2"
+    assert count_written(engine) == 2
+
+
+@pytest.mark.extended
+def test_context_that_a_task_leaves_pushed_keeps_its_error_in_tests(engine: Engine) -> None:
+    queue = brooq.Queue(config=brooq.Config(max_attempts=1))
+    app = create_app(queue, engine.url)
+    queue.register("done", lambda _: app.app_context().push())
+
+    @queue.handler("dead")
+    def fail(claim: brooq.Claim) -> None:
+        app.app_context().push()
+        raise ConnectionError("down")
+
+    with app.app_context() as context, rolled_back(queue) as session:
+        assert run_job(session, queue, Job("done")).outcome == "done"
+        assert run_job(session, queue, Job("dead")).error == "ConnectionError: down"
+        assert g._get_current_object() is context.g
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["ordinary", "transactional", "failure hook"])
+def test_forgotten_commit_in_a_pushed_context_is_reported(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    queue = make_queue(engine, max_attempts=1)
+    app = create_app(queue, engine.url)
+
+    def forget(_claim: object = None, _session: object = None) -> None:
+        app.app_context().push()
+        write()
+
+    if kind == "failure hook":
+        hook = queue.task("forget")(forget)
+        add_jobs(engine, queue.task("fail", on_failure=hook)(lambda: 1 / 0).job())
+    else:
+        queue.register("forget", forget, transactional=kind == "transactional")
+        add_jobs(engine, Job("forget"))
+    with queue:
+        eventually(lambda: count_by_state(engine).get("done"))
+
+    assert [record.topic for record in logged_events(caplog, "WritesDiscarded")] == ["forget"]
+    assert "Popped wrong" not in caplog.text
+    assert count_written(engine) == 0
+
+
+@pytest.mark.extended
 def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture) -> None:
     queue, own = make_queue(engine, workers=1, max_attempts=1), scoped_session(sessionmaker(engine))
     app = create_app(queue, engine.url)
     app.teardown_appcontext(lambda _: db.session.commit() if "commits" in g else own.remove())
-
-    def write(session: Any = db.session, *, commits: bool = False) -> Any:
-        session.execute(text("INSERT INTO job (topic, state) VALUES ('written', 'done')"))
-        if commits:
-            session.commit()
 
     async def in_step(claim: brooq.Claim) -> None:
         await claim.astep("write", write)
@@ -304,6 +404,7 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
         "own": lambda _: write(own),
         "sleeping": lambda claim: (claim.step("write", write), claim.sleep("s", "10ms")),
         "async": in_step,
+        "chaining": lambda claim: (write(), claim.chain(Job("read"))),
     }
     harmless: dict[str, Any] = {
         "read": lambda _: db.session.execute(text("SELECT 1")),
@@ -319,7 +420,7 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
         eventually(all_settled(engine))
 
     assert sorted(record.topic for record in logged_events(caplog, "WritesDiscarded")) == sorted(losing)
-    assert count_by_state(engine) == {"done": len(losing | harmless) + 1, "dead": 1}
+    assert count_by_state(engine) == {"done": len(losing | harmless) + 2, "dead": 1}
 
 
 @pytest.mark.extended

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -12,14 +13,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
+from weakref import WeakSet
 
 import psycopg
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, NullPool, create_engine, select, text
+from sqlalchemy import Engine, ForeignKey, NullPool, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
@@ -47,6 +49,13 @@ class Entry(Base):
 
     id: Mapped[int] = mapped_column(primary_key=True)
     label: Mapped[str]
+
+
+class Receipt(Base):
+    __tablename__ = "receipt"
+
+    entry_id: Mapped[int] = mapped_column(ForeignKey(Entry.id), primary_key=True)
+    entry: Mapped[Entry] = relationship(cascade="all")
 
 
 @pytest.fixture(autouse=True)
@@ -109,11 +118,6 @@ def credit_job(queue: brooq.Queue, db: Scoped) -> brooq.Job:
 
 
 # Transactions that a task leaves open
-
-
-def test_retry_does_not_commit_earlier_attempts(engine: Engine, queue: brooq.Queue, db: Scoped, run: Run) -> None:
-    assert run(queue, credit_job(queue, db)) == ["done 3"]
-    assert labels(engine) == ["credit"]
 
 
 @pytest.mark.extended
@@ -312,14 +316,13 @@ def test_query_in_a_module_level_session_is_rolled_back(engine: Engine, start_jo
         assert not session.in_transaction()
 
 
-@pytest.mark.extended
-def test_last_user_of_a_transaction_rolls_it_back(engine: Engine, start_job: Callable[[], Slot]) -> None:
+def test_job_does_not_roll_back_the_writes_of_a_running_job(engine: Engine, start_job: Callable[[], Slot]) -> None:
     with Session(engine) as session:
         first, second = start_job(), start_job()
         first.call(lambda: session.get(Entry, 1))
         second.call(lambda: write(session, "debit"))
         first.end()
-        assert session.in_transaction()
+        assert second.call(lambda: labels(session.connection())) == ["debit"]
         second.end()
         assert not session.in_transaction()
 
@@ -375,6 +378,139 @@ def test_reader_of_a_cached_object_leaves_the_transaction_to_its_owner(
     else:
         owner.end()
         assert not session.in_transaction()
+
+
+@pytest.mark.extended
+def test_helper_thread_of_one_job_does_not_expose_it_to_another(engine: Engine, start_job: Callable[[], Slot]) -> None:
+    with Session(engine) as session, ThreadPoolExecutor() as helper:
+        first, second = start_job(), start_job()
+        first.call(session.commit)
+        entry = second.call(lambda: write(session, "old"))
+        second.call(session.commit)
+        helper.submit(lambda: entry.label).result(WAIT_TIMEOUT)
+        second.call(lambda: setattr(entry, "label", "new"))
+        first.end()
+        second.call(session.commit)
+
+    assert labels(engine) == ["new"]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["sync", "async", "step"])
+def test_transaction_that_never_ends_keeps_no_claims(engine: Engine, queue: brooq.Queue, run: Run, kind: str) -> None:
+    claims = WeakSet[brooq.Claim]()
+
+    def read(claim: brooq.Claim) -> None:
+        claims.add(claim)
+        session.execute(text("SELECT 1"))
+
+    async def aread(claim: brooq.Claim) -> None:
+        if kind == "step":
+            await claim.astep("read", lambda: read(claim))
+        else:
+            read(claim)
+
+    queue.register("read", read if kind == "sync" else aread)
+    with Session(engine) as session:
+        session.commit()  # this thread becomes its owner, so no job rolls it back
+        run(queue, *(brooq.Job("read") for _ in range(6)))
+        gc.collect()
+        assert len(claims) <= 1
+
+
+# Cached objects, with expire_on_commit=False and several slots. Detaching them is only safe in some cases.
+
+
+@pytest.fixture
+def caching_queue(engine: Engine, make_queue: MakeQueue) -> tuple[brooq.Queue, Scoped]:
+    """A queue and its scoped session. The scope is constant, so jobs get the same session in whichever thread."""
+    db = scoped_session(sessionmaker(engine, expire_on_commit=False), lambda: "constant")
+    return make_queue(engine, workers=2, options={"session_factory": db}), db
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("transactional", [False, True])
+def test_cached_object_is_detached_and_keeps_its_values(
+    caching_queue: tuple[brooq.Queue, Scoped], run: Run, transactional: bool
+) -> None:
+    (queue, db), cache = caching_queue, []
+
+    def load(*_: object) -> None:
+        cache.append(write(db, "cached"))
+        if not transactional:
+            db.commit()
+
+    queue.register("load", load, transactional=transactional)
+    run(queue, brooq.Job("load"), brooq.Job("load"))
+
+    assert Session.object_session(cache[0]) is None
+    assert cache[0].label == "cached"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("cause", ["rollback", "cascade"])
+def test_expired_object_stays_attached(caching_queue: tuple[brooq.Queue, Scoped], run: Run, cause: str) -> None:
+    (queue, db), cache = caching_queue, []
+
+    @queue.task
+    def load() -> None:
+        cache.append(Receipt(entry=Entry(label="cached")))
+        db.add(cache[0])
+        db.commit()
+        if cause == "rollback":
+            db.execute(text("SELECT 1"))
+        else:
+            db.expire(cache[0].entry, ["label"])
+
+    assert run(queue, load.job(), queue.task("use")(lambda: cache[0].entry.label).job()) == ["done 1", "done 1"]
+
+
+@pytest.mark.extended
+def test_async_job_keeps_its_objects_while_other_jobs_start(
+    engine: Engine, caching_queue: tuple[brooq.Queue, Scoped]
+) -> None:
+    (queue, db), others_ran = caching_queue, asyncio.Semaphore(0)
+
+    @queue.task
+    async def other() -> None:
+        others_ran.release()
+
+    @queue.task
+    async def rename() -> None:
+        entry = write(db, "old")
+        db.commit()
+        for _ in range(2):  # the second starts after the first has ended
+            add_jobs(engine, other.job())
+            await others_ran.acquire()
+        entry.label = "new"
+        db.commit()
+
+    add_jobs(engine, rename.job())
+    with queue:
+        eventually(all_settled(engine))
+
+    assert labels(engine) == ["new"]
+
+
+@pytest.mark.extended
+def test_middleware_that_selects_the_scope_keeps_its_objects(engine: Engine, make_queue: MakeQueue, run: Run) -> None:
+    tenant = ContextVar[str]("tenant")
+    db = scoped_session(sessionmaker(engine, expire_on_commit=False), tenant.get)
+    queue = make_queue(engine, workers=2, options={"session_factory": db})
+    queue.register("t", lambda _: None)
+
+    @queue.middleware
+    def audit(claim: brooq.Claim) -> Iterator[None]:
+        tenant.set("acme")
+        entry = write(db, "started")
+        db.commit()
+        yield
+        entry.label = "ended"
+        db.commit()
+
+    run(queue, brooq.Job("t"), brooq.Job("t"))
+
+    assert labels(engine) == ["ended", "ended"]
 
 
 # Steps
@@ -537,18 +673,6 @@ def test_middleware_shares_the_session(
     assert labels(engine) == ["audit 1 2 3", "read committed" if level == "AUTOCOMMIT" else "repeatable read"]
 
 
-def test_session_gets_its_own_connection_method_back(scoped_queue: brooq.Queue, run: Run) -> None:
-    """The worker replaces it during the attempt, and a scoped session outlives the attempt."""
-    sessions: list[Any] = []
-
-    @scoped_queue.task(transactional=True)
-    def task(session: Session) -> None:
-        sessions.append(session)
-
-    assert run(scoped_queue, task.job()) == ["done 1"]
-    assert sessions[0].connection.__func__ is Session.connection
-
-
 @pytest.mark.parametrize(
     "topics", ["*", pytest.param("other", marks=pytest.mark.extended)], ids=["middleware", "alone"]
 )
@@ -556,7 +680,7 @@ def test_objects_of_an_earlier_job_are_not_outdated(
     engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, topics: str
 ) -> None:
     db.configure(expire_on_commit=False)
-    cache = []
+    cache, sessions = [], list[Any]()
 
     @scoped_queue.middleware(topics=topics)
     def set_tenant(claim: brooq.Claim) -> Iterator[None]:
@@ -565,6 +689,7 @@ def test_objects_of_an_earlier_job_are_not_outdated(
 
     @scoped_queue.task(transactional=True)
     def task(session: Session) -> None:
+        sessions.append(session)
         cache.append(session.get(Entry, 1) or write(session, ""))
         cache[-1].label += "a"
         session.flush()
@@ -573,6 +698,7 @@ def test_objects_of_an_earlier_job_are_not_outdated(
     run(scoped_queue, task.job(), task.job())
 
     assert labels(engine) == ["abab"]
+    assert sessions[0].connection.__func__ is Session.connection  # the worker replaces it during an attempt
 
 
 def test_objects_of_a_finished_transaction_of_middleware_are_not_outdated(
