@@ -173,12 +173,12 @@ class Cell(NamedTuple):
         return None
 
 
-DEFAULT_CELLS = {Cell("scoped", 1, "sync", "hands_over"), Cell("factory_no_expire", 2, "sync", "reads_cached")}
+DEFAULT_CELL = Cell("scoped", 1, "sync", "hands_over")
 
 
 def table() -> Iterator[Any]:
     for cell in itertools.starmap(Cell, itertools.product(HOLDERS, [1, 2], ["sync", "async"], HABITS)):
-        marks = [] if cell in DEFAULT_CELLS else [pytest.mark.extended]
+        marks = [] if cell == DEFAULT_CELL else [pytest.mark.extended]
         if reason := cell.why_unsupported():
             marks.append(pytest.mark.xfail(reason=f"not supported: {reason}", raises=AssertionError, strict=True))
         yield pytest.param(cell, marks=marks, id="-".join(map(str, cell)))
