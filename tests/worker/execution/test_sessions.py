@@ -396,7 +396,29 @@ def test_helper_thread_of_one_job_does_not_expose_it_to_another(engine: Engine, 
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("kind", ["sync", "async", "step"])
+@pytest.mark.parametrize("how", WRITES)
+@pytest.mark.parametrize("job", ["has committed", "is unrelated"])
+def test_job_does_not_roll_back_the_writes_of_a_thread_without_a_job(
+    engine: Engine, start_job: Callable[[], Slot], how: str, job: str
+) -> None:
+    """The thread may be that of a web request, which takes turns with the jobs."""
+    with Session(engine) as session:
+        owner, _other = start_job(), start_job()
+        cached = owner.call(lambda: write(session, "cached"))
+        owner.call(session.commit)
+        owner.end()
+        owner = start_job()
+        if job == "has committed":
+            owner.call(session.commit)
+        WRITES[how](session)
+        owner.end()
+        session.commit()
+        assert labels(engine) == [cached.label, "debit"]
+
+
+@pytest.mark.parametrize(
+    "kind", ["sync", *(pytest.param(name, marks=pytest.mark.extended) for name in ("async", "step"))]
+)
 def test_transaction_that_never_ends_keeps_no_claims(engine: Engine, queue: brooq.Queue, run: Run, kind: str) -> None:
     claims = WeakSet[brooq.Claim]()
 
