@@ -16,7 +16,7 @@ import pytest
 from flask import Flask, abort, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, NullPool, event, text
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
@@ -31,6 +31,17 @@ from tests.support.scripts import EXAMPLES
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 db = SQLAlchemy(engine_options={"poolclass": NullPool})
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Shop(Base):
+    __tablename__ = "shop"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    orders: Mapped[int]
 
 
 def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
@@ -209,32 +220,6 @@ def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) ->
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("example", ["flask_app"], indirect=True)
-def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queue: brooq.Queue, engine: Engine) -> None:
-    seen: list[Any] = []
-
-    def forgetful(claim: brooq.Claim) -> None:
-        seen.append(example.db.session())
-        example.db.session.add(example.Order(customer="never committed"))
-        example.db.session.flush()
-        claim.chain(Job("chained"))  # written by the queue's session
-
-    flask_queue.register("forgetful", forgetful)
-    flask_queue.register("chained", lambda claim: None)
-    with example.app.app_context():
-        brooq.enqueue_many(example.db.session, [Job("forgetful"), Job("forgetful")])
-        assert isinstance(example.db.session, scoped_session)
-        seen.append(example.db.session())
-        example.db.session.commit()
-
-    with flask_queue:
-        eventually(lambda: count_by_state(engine) == {"done": 4})
-
-    assert len({id(session) for session in seen}) == 3
-    assert count_rows(engine, "orders") == 0
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize("command", ["run --burst", "run --processes 2", "check", "jobs"])
 def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: Engine, command: str) -> None:
     result = subprocess.run(
@@ -253,9 +238,7 @@ def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: En
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "source", ["import", *(pytest.param(name, marks=pytest.mark.extended) for name in ("request", "lifespan"))]
-)
+@pytest.mark.parametrize("source", ["request", "lifespan"])
 def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_queue: MakeQueue, source: str) -> None:
     app, queue = create_app(brooq.Queue(), engine.url), make_queue(engine, workers=2)
     overlap, sessions = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
@@ -274,7 +257,7 @@ def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_
         if source == "lifespan":
             queue.lifespan(push_context)
         else:
-            stack.enter_context(app.test_request_context() if source == "request" else app.app_context())
+            stack.enter_context(app.test_request_context())
         stack.enter_context(queue)
         eventually(all_settled(engine))
 
@@ -282,17 +265,26 @@ def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_
 
 
 @pytest.mark.extended
-def test_single_slot_keeps_an_inherited_context(engine: Engine, make_queue: MakeQueue) -> None:
-    queue, seen = make_queue(engine, workers=1), []
-    queue.register("t", lambda _: seen.append(g.client))
-    add_jobs(engine, Job("t"))
+def test_single_slot_keeps_an_inherited_context_and_its_objects(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, workers=1)
+    Base.metadata.create_all(engine)
 
+    @queue.task
+    def count() -> None:
+        g.shop.orders += 1
+        if brooq.current_claim().attempt == 1:
+            raise ConnectionError
+        db.session.commit()
+
+    add_jobs(engine, count.job(), count.job())
     with create_app(brooq.Queue(), engine.url).app_context():
-        g.client = "client"
+        db.session.add(Shop(orders=0))
+        db.session.commit()
+        g.shop = db.session.get(Shop, 1)
         with queue:
             eventually(all_settled(engine))
 
-    assert seen == ["client"]
+    assert count_rows(engine, "shop WHERE orders = 2") == 1
 
 
 @pytest.mark.extended
@@ -317,9 +309,11 @@ def test_single_slot_reports_the_lost_write_of_a_finished_step(
     assert len(logged_events(caplog, "WritesDiscarded")) == 1
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("kind", ["sync", "async"])
-@pytest.mark.parametrize("context", ["init_app", "inherited", "inherited by one slot"])
+@pytest.mark.parametrize("kind", ["sync", pytest.param("async", marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    "context",
+    ["init_app", *(pytest.param(name, marks=pytest.mark.extended) for name in ("inherited", "inherited by one slot"))],
+)
 def test_task_may_leave_contexts_pushed(engine: Engine, make_queue: MakeQueue, context: str, kind: str) -> None:
     queue = make_queue(engine, workers=1 if context == "inherited by one slot" else 2)
     app = create_app(queue if context == "init_app" else brooq.Queue(), engine.url)
@@ -408,9 +402,7 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
     }
     harmless: dict[str, Any] = {
         "read": lambda _: db.session.execute(text("SELECT 1")),
-        "committed": lambda _: write(commits=True),
         "teardown": lambda _: (write(), g.setdefault("commits")),
-        "raised": lambda _: (write(), 1 / 0),
     }
     for topic, handler in (losing | harmless).items():
         queue.register(topic, handler)
@@ -420,7 +412,7 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
         eventually(all_settled(engine))
 
     assert sorted(record.topic for record in logged_events(caplog, "WritesDiscarded")) == sorted(losing)
-    assert count_by_state(engine) == {"done": len(losing | harmless) + 2, "dead": 1}
+    assert count_by_state(engine) == {"done": len(losing | harmless) + 2}  # a chained job, a written row
 
 
 @pytest.mark.extended

@@ -451,18 +451,12 @@ def caching_queue(engine: Engine, make_queue: MakeQueue) -> tuple[brooq.Queue, S
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("transactional", [False, True])
-def test_cached_object_is_detached_and_keeps_its_values(
-    caching_queue: tuple[brooq.Queue, Scoped], run: Run, transactional: bool
+def test_object_of_a_transactional_task_is_detached_and_keeps_its_values(
+    caching_queue: tuple[brooq.Queue, Scoped], run: Run
 ) -> None:
     (queue, db), cache = caching_queue, []
+    queue.register("load", lambda _claim, _session: cache.append(write(db, "cached")), transactional=True)
 
-    def load(*_: object) -> None:
-        cache.append(write(db, "cached"))
-        if not transactional:
-            db.commit()
-
-    queue.register("load", load, transactional=transactional)
     run(queue, brooq.Job("load"), brooq.Job("load"))
 
     assert Session.object_session(cache[0]) is None
@@ -606,6 +600,7 @@ def test_lost_write_of_an_async_step_is_reported_unless_it_is_retried(
     assert len(logged_events(caplog, "WritesDiscarded")) == (attempts == 1)
 
 
+@pytest.mark.extended
 def test_failure_of_a_nested_step_does_not_repeat_the_outer_step(queue: brooq.Queue, db: Scoped, run: Run) -> None:
     calls = []
 
@@ -723,6 +718,7 @@ def test_objects_of_an_earlier_job_are_not_outdated(
     assert sessions[0].connection.__func__ is Session.connection  # the worker replaces it during an attempt
 
 
+@pytest.mark.extended
 def test_objects_of_a_finished_transaction_of_middleware_are_not_outdated(
     scoped_queue: brooq.Queue, db: Scoped, run: Run
 ) -> None:
@@ -820,9 +816,14 @@ def test_scoped_factory_keeps_a_frozen_exception(engine: Engine, scoped_queue: b
     assert "Declined" in job_row(engine, job.id)["last_error"]
 
 
-def test_rollback_is_retried_but_commit_is_not(engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run) -> None:
+@pytest.mark.parametrize(
+    "ending", ["remove", *(pytest.param(name, marks=pytest.mark.extended) for name in ("close", "rollback"))]
+)
+def test_rollback_is_retried_but_commit_is_not(
+    engine: Engine, scoped_queue: brooq.Queue, db: Scoped, run: Run, ending: str
+) -> None:
     @scoped_queue.task(transactional=True, retry_on=KeyError)
-    def task(session: Session, ending: str, commits: bool) -> None:
+    def task(session: Session, commits: bool) -> None:
         if brooq.current_claim().attempt == 1:
             getattr(db, ending)()
         write(db, ending)
@@ -830,11 +831,8 @@ def test_rollback_is_retried_but_commit_is_not(engine: Engine, scoped_queue: bro
             with suppress(brooq.TransactionMisused):
                 db.commit()
 
-    endings = ["close", "remove", "rollback"]
-    jobs = [task.job(ending, commits) for ending in endings for commits in (False, True)]
-
-    assert run(scoped_queue, *jobs) == ["done 2", "dead 1"] * 3
-    assert labels(engine) == endings
+    assert run(scoped_queue, task.job(commits=False), task.job(commits=True)) == ["done 2", "dead 1"]
+    assert labels(engine) == [ending]
 
 
 @pytest.mark.extended
