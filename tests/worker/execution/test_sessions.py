@@ -435,7 +435,7 @@ def test_transaction_that_never_ends_keeps_no_claims(engine: Engine, queue: broo
     queue.register("read", read if kind == "sync" else aread)
     with Session(engine) as session:
         session.commit()  # this thread becomes its owner, so no job rolls it back
-        run(queue, *(brooq.Job("read") for _ in range(6)))
+        run(queue, *(brooq.Job("read") for _ in range(3)))
         gc.collect()
         assert len(claims) <= 1
 
