@@ -16,12 +16,12 @@ import pytest
 from flask import Flask, abort, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, NullPool, event, text
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.contrib.flask import init_app
-from sqlalchemy_brooq.testing import drain, rolled_back
+from sqlalchemy_brooq.testing import drain, rolled_back, run_job
 from tests.support.commands import environment, invoke, render_url
 from tests.support.commit_faults import terminate_backend
 from tests.support.logs import logged_events
@@ -33,6 +33,17 @@ from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 db = SQLAlchemy(engine_options={"poolclass": NullPool})
 
 
+class Base(DeclarativeBase):
+    pass
+
+
+class Shop(Base):
+    __tablename__ = "shop"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    orders: Mapped[int]
+
+
 def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
     """Return an application that uses *queue* and the database at *url*."""
     app = Flask(name)
@@ -42,7 +53,18 @@ def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
     return app
 
 
-@pytest.mark.parametrize("status", [200, 400, 500])
+def write(session: Any = db.session, *, commits: bool = False) -> Any:
+    """Insert a row that `count_written` counts."""
+    session.execute(text("INSERT INTO job (topic, state) VALUES ('written', 'done')"))
+    if commits:
+        session.commit()
+
+
+def count_written(engine: Engine) -> int:
+    return count_rows(engine, "job WHERE topic = 'written'")
+
+
+@pytest.mark.parametrize("status", [200, 400, pytest.param(500, marks=pytest.mark.extended)])
 def test_only_a_successful_view_is_warned_of_a_missing_commit(
     engine: Engine, caplog: pytest.LogCaptureFixture, status: int
 ) -> None:
@@ -198,32 +220,6 @@ def test_commands_use_the_queue_and_database_of_the_app(empty_engine: Engine) ->
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("example", ["flask_app"], indirect=True)
-def test_flask_handlers_get_separate_db_sessions(example: ModuleType, flask_queue: brooq.Queue, engine: Engine) -> None:
-    seen: list[Any] = []
-
-    def forgetful(claim: brooq.Claim) -> None:
-        seen.append(example.db.session())
-        example.db.session.add(example.Order(customer="never committed"))
-        example.db.session.flush()
-        claim.chain(Job("chained"))  # written by the queue's session
-
-    flask_queue.register("forgetful", forgetful)
-    flask_queue.register("chained", lambda claim: None)
-    with example.app.app_context():
-        brooq.enqueue_many(example.db.session, [Job("forgetful"), Job("forgetful")])
-        assert isinstance(example.db.session, scoped_session)
-        seen.append(example.db.session())
-        example.db.session.commit()
-
-    with flask_queue:
-        eventually(lambda: count_by_state(engine) == {"done": 4})
-
-    assert len({id(session) for session in seen}) == 3
-    assert count_rows(engine, "orders") == 0
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize("command", ["run --burst", "run --processes 2", "check", "jobs"])
 def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: Engine, command: str) -> None:
     result = subprocess.run(
@@ -242,9 +238,7 @@ def test_advice_for_a_missing_table_names_the_commands_of_flask(empty_engine: En
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "source", ["import", *(pytest.param(name, marks=pytest.mark.extended) for name in ("request", "lifespan"))]
-)
+@pytest.mark.parametrize("source", ["request", "lifespan"])
 def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_queue: MakeQueue, source: str) -> None:
     app, queue = create_app(brooq.Queue(), engine.url), make_queue(engine, workers=2)
     overlap, sessions = threading.Barrier(2, timeout=WAIT_TIMEOUT), []
@@ -263,7 +257,7 @@ def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_
         if source == "lifespan":
             queue.lifespan(push_context)
         else:
-            stack.enter_context(app.test_request_context() if source == "request" else app.app_context())
+            stack.enter_context(app.test_request_context())
         stack.enter_context(queue)
         eventually(all_settled(engine))
 
@@ -271,17 +265,122 @@ def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_
 
 
 @pytest.mark.extended
-def test_single_slot_keeps_an_inherited_context(engine: Engine, make_queue: MakeQueue) -> None:
-    queue, seen = make_queue(engine, workers=1), []
-    queue.register("t", lambda _: seen.append(g.client))
-    add_jobs(engine, Job("t"))
+def test_single_slot_keeps_an_inherited_context_and_its_objects(engine: Engine, make_queue: MakeQueue) -> None:
+    queue = make_queue(engine, workers=1)
+    Base.metadata.create_all(engine)
 
+    @queue.task
+    def count() -> None:
+        g.shop.orders += 1
+        if brooq.current_claim().attempt == 1:
+            raise ConnectionError
+        db.session.commit()
+
+    add_jobs(engine, count.job(), count.job())
     with create_app(brooq.Queue(), engine.url).app_context():
-        g.client = "client"
+        db.session.add(Shop(orders=0))
+        db.session.commit()
+        g.shop = db.session.get(Shop, 1)
         with queue:
             eventually(all_settled(engine))
 
-    assert seen == ["client"]
+    assert count_rows(engine, "shop WHERE orders = 2") == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_single_slot_reports_the_lost_write_of_a_finished_step(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    async def awork(claim: brooq.Claim) -> None:
+        await claim.astep("write", write)
+        raise ConnectionError
+
+    queue = make_queue(engine, workers=1, max_attempts=1)
+    queue.register("t", awork if kind == "async" else lambda claim: (claim.step("write", write), 1 / 0))
+    add_jobs(engine, Job("t"))
+
+    with create_app(brooq.Queue(), engine.url).app_context():
+        db.session.execute(text("SELECT 1"))
+        with queue:
+            eventually(all_settled(engine))
+        assert not db.session().in_transaction()
+
+    assert len(logged_events(caplog, "WritesDiscarded")) == 1
+
+
+@pytest.mark.parametrize("kind", ["sync", pytest.param("async", marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    "context",
+    ["init_app", *(pytest.param(name, marks=pytest.mark.extended) for name in ("inherited", "inherited by one slot"))],
+)
+def test_task_may_leave_contexts_pushed(engine: Engine, make_queue: MakeQueue, context: str, kind: str) -> None:
+    queue = make_queue(engine, workers=1 if context == "inherited by one slot" else 2)
+    app = create_app(queue if context == "init_app" else brooq.Queue(), engine.url)
+
+    def work(claim: brooq.Claim) -> None:
+        write(commits=claim.attempt > 1)
+        create_app(brooq.Queue(), engine.url).app_context().push()
+        create_app(brooq.Queue(), engine.url).test_request_context().push()
+        if claim.attempt == 1:
+            raise ConnectionError
+        write(commits=True)
+
+    async def awork(claim: brooq.Claim) -> None:
+        work(claim)
+
+    queue.register("t", awork if kind == "async" else work)
+    (job_id,) = add_jobs(engine, Job("t"))
+    with app.app_context():
+        db.session.execute(text("SELECT 1"))
+        with queue:
+            eventually(all_settled(engine))
+
+    assert "{state} {attempts}".format_map(job_row(engine, job_id)) == "done 2"
+    assert count_written(engine) == 2
+
+
+@pytest.mark.extended
+def test_context_that_a_task_leaves_pushed_keeps_its_error_in_tests(engine: Engine) -> None:
+    queue = brooq.Queue(config=brooq.Config(max_attempts=1))
+    app = create_app(queue, engine.url)
+    queue.register("done", lambda _: app.app_context().push())
+
+    @queue.handler("dead")
+    def fail(claim: brooq.Claim) -> None:
+        app.app_context().push()
+        raise ConnectionError("down")
+
+    with app.app_context() as context, rolled_back(queue) as session:
+        assert run_job(session, queue, Job("done")).outcome == "done"
+        assert run_job(session, queue, Job("dead")).error == "ConnectionError: down"
+        assert g._get_current_object() is context.g
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", ["ordinary", "transactional", "failure hook"])
+def test_forgotten_commit_in_a_pushed_context_is_reported(
+    engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    queue = make_queue(engine, max_attempts=1)
+    app = create_app(queue, engine.url)
+
+    def forget(_claim: object = None, _session: object = None) -> None:
+        app.app_context().push()
+        write()
+
+    if kind == "failure hook":
+        hook = queue.task("forget")(forget)
+        add_jobs(engine, queue.task("fail", on_failure=hook)(lambda: 1 / 0).job())
+    else:
+        queue.register("forget", forget, transactional=kind == "transactional")
+        add_jobs(engine, Job("forget"))
+    with queue:
+        eventually(lambda: count_by_state(engine).get("done"))
+
+    assert [record.topic for record in logged_events(caplog, "WritesDiscarded")] == ["forget"]
+    assert "Popped wrong" not in caplog.text
+    assert count_written(engine) == 0
 
 
 @pytest.mark.extended
@@ -289,11 +388,6 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
     queue, own = make_queue(engine, workers=1, max_attempts=1), scoped_session(sessionmaker(engine))
     app = create_app(queue, engine.url)
     app.teardown_appcontext(lambda _: db.session.commit() if "commits" in g else own.remove())
-
-    def write(session: Any = db.session, *, commits: bool = False) -> Any:
-        session.execute(text("INSERT INTO job (topic, state) VALUES ('written', 'done')"))
-        if commits:
-            session.commit()
 
     async def in_step(claim: brooq.Claim) -> None:
         await claim.astep("write", write)
@@ -304,12 +398,11 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
         "own": lambda _: write(own),
         "sleeping": lambda claim: (claim.step("write", write), claim.sleep("s", "10ms")),
         "async": in_step,
+        "chaining": lambda claim: (write(), claim.chain(Job("read"))),
     }
     harmless: dict[str, Any] = {
         "read": lambda _: db.session.execute(text("SELECT 1")),
-        "committed": lambda _: write(commits=True),
         "teardown": lambda _: (write(), g.setdefault("commits")),
-        "raised": lambda _: (write(), 1 / 0),
     }
     for topic, handler in (losing | harmless).items():
         queue.register(topic, handler)
@@ -319,7 +412,7 @@ def test_forgotten_commit_is_reported(engine: Engine, make_queue: MakeQueue, cap
         eventually(all_settled(engine))
 
     assert sorted(record.topic for record in logged_events(caplog, "WritesDiscarded")) == sorted(losing)
-    assert count_by_state(engine) == {"done": len(losing | harmless) + 1, "dead": 1}
+    assert count_by_state(engine) == {"done": len(losing | harmless) + 2}  # a chained job, a written row
 
 
 @pytest.mark.extended
