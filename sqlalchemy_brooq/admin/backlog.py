@@ -79,7 +79,8 @@ class Backlog:
         stalled: The number of ready jobs in each topic whose jobs cannot start, or that is late and runs none.
         unestimated: The number of other ready jobs, which have no forecast, such as a backfill between two batches.
 
-    *unclaimed* are the topics whose jobs no worker claims, and *blocked* those in which a FIFO key has stopped.
+    *unclaimed* are the topics whose jobs no worker claims. The *blocked* topics get no forecast either: one of their
+    FIFO keys has stopped, or their long jobs have all slots.
     """
 
     def __init__(

@@ -474,7 +474,8 @@ def _backlog_context(count_topics: Callable[[], list[stats.TopicOverview]]) -> d
         if not isinstance(stalls, Stalls):
             return backlog.Backlog(traffic, topics)
         unclaimed = {each.topic for each in topics if each.ready and stalls.is_unclaimed(each.topic)}
-        return backlog.Backlog(traffic, topics, unclaimed, {key.topic for key in stalls.blocked_keys})
+        blocked = {*stalls.occupying, *(key.topic for key in stalls.blocked_keys)}
+        return backlog.Backlog(traffic, topics, unclaimed, blocked)
 
     return {"stalls": stalls, "backlog": _catch_timeout(forecast), "max_age": backend.get_max_age()}
 

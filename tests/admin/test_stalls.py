@@ -6,6 +6,7 @@ import json
 import re
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import pytest
 from sqlalchemy import Engine, func
@@ -135,6 +136,99 @@ def test_fault_stops_only_the_topics_that_no_other_worker_can_claim(engine: Engi
     assert "not moving" not in plain_text(ApiClient(engine).get_page("/"))
 
 
+def insert_long_jobs(engine: Engine, **worker: Any) -> list[UUID]:
+    """Fill both slots of a worker with jobs of the topic ``long``, which were claimed ten minutes ago."""
+    insert_worker(engine, slots=2, topics=["t", "long", "fresh"], **worker)
+    return insert_jobs(engine, "processing", topic="long", count=2)
+
+
+def test_long_jobs_in_all_slots_are_named_and_end_the_forecast(engine: Engine) -> None:
+    job_id, _ = insert_long_jobs(engine)
+    for topic, ready_for in (("t", "2 min"), ("long", "1 h"), ("fresh", "1 s")):
+        insert_jobs(engine, "pending", topic=topic, available_at=f"now() - interval '{ready_for}'")
+        insert_jobs(engine, "done", topic=topic, updated_at="now() - interval '2 min'")
+
+    page = plain_text(ApiClient(engine).get_page("/"))
+
+    assert "All slots are busy with long jobs of long, so the jobs of t, fresh wait." in page
+    assert "will be done" not in page
+    update_job(engine, job_id, claimed_at=func.now() - timedelta(seconds=30))
+    assert top_warnings(engine) == {}
+
+
+@EXTENDED
+@pytest.mark.parametrize(
+    ("limits", "is_named"),
+    [
+        ({"t": {"rate_limit": "1/h"}}, False),
+        ({"t": {"key_rate_limit": "1/m"}}, False),
+        ({"crm": {"rate_limit": "1/h", "topics": ["t", "other"]}}, False),
+        ({"crm": {"global_concurrency": 2, "topics": ["t", "long"]}}, False),
+        ({"crm": {"local_concurrency": 2, "topics": ["t", "long"]}}, False),
+        ({"crm": {"key_concurrency": 2, "topics": ["t", "long"]}}, False),
+        ({"crm": {"fifo": True, "topics": ["t", "long"]}}, False),
+        ({"t": {"rate_limit": "10/s", "global_concurrency": 1, "fifo": True}}, True),
+        ({"crm": {"global_concurrency": 3, "topics": ["t", "long"]}}, True),
+        ({"long": {"global_concurrency": 2}}, True),
+    ],
+    ids=str,
+)
+def test_long_jobs_are_named_unless_a_limit_explains_the_wait(engine: Engine, limits: Any, *, is_named: bool) -> None:
+    insert_long_jobs(engine, limits=limits)
+    insert_jobs(engine, "pending")
+
+    assert ("long-jobs" in top_warnings(engine)) == is_named
+
+
+@EXTENDED
+@pytest.mark.parametrize(
+    "change",
+    [
+        "DELETE FROM job WHERE topic = 't'",
+        "UPDATE job SET available_at = now() WHERE topic = 't'",
+        "INSERT INTO brooq_pause (topic) VALUES ('t')",
+        f"INSERT INTO brooq_hold VALUES ('t', {LATER})",
+        f"INSERT INTO brooq_key VALUES (0, 't', {LATER}, true)",
+        "INSERT INTO brooq_override (topic, rate_limit) VALUES ('t', '1/h')",
+        f"INSERT INTO job (topic, created_at, available_at) VALUES ('t', 'yesterday', {LATER})",
+        "UPDATE brooq_worker SET slots = 3",
+        "UPDATE brooq_worker SET topics = '[\"t\"]' WHERE name = 'w2'",
+    ],
+    ids=["no job", "not late", "pause", "hold", "held key", "override", "FIFO", "free slot", "second worker"],
+)
+def test_long_jobs_are_not_named_if_they_delay_nothing(engine: Engine, change: str) -> None:
+    insert_long_jobs(engine, limits=FIFO)
+    insert_worker(engine, "w2", topics=["other"])
+    insert_jobs(engine, "pending")
+    assert list(top_warnings(engine)) == ["long-jobs"]
+
+    run_sql(engine, change)
+
+    assert "long-jobs" not in top_warnings(engine)
+
+
+@EXTENDED
+@pytest.mark.parametrize("claimed_ago", [timedelta(0), timedelta(minutes=5)], ids=str)
+def test_prefetched_job_is_not_taken_for_a_long_one(engine: Engine, claimed_ago: timedelta) -> None:
+    (prefetched,) = insert_jobs(engine, "processing")
+    update_job(engine, prefetched, claimed_at=func.now() - claimed_ago)
+    insert_long_jobs(engine)
+    insert_jobs(engine, "pending")
+
+    assert "of long, so the jobs of t wait" in top_warnings(engine)["long-jobs"]
+
+
+@EXTENDED
+@pytest.mark.parametrize("outcome", ["done", "failed"])
+def test_full_worker_with_quick_jobs_is_no_stall(engine: Engine, outcome: str) -> None:
+    for job_id in insert_long_jobs(engine):
+        update_job(engine, job_id, claimed_at=func.now())
+    insert_jobs(engine, outcome, topic="long", count=20, updated_at="now()")
+    insert_jobs(engine, "pending")
+
+    assert top_warnings(engine) == {}
+
+
 @EXTENDED
 def test_locked_table_is_not_calm(engine: Engine) -> None:
     with engine.begin() as connection:
@@ -148,7 +242,7 @@ def test_locked_table_is_not_calm(engine: Engine) -> None:
 @pytest.mark.parametrize(
     ("worker", "other_job"),
     [
-        ({"slots": 1}, {"state": "processing", "topic": "long"}),
+        ({"slots": 1}, {"state": "processing"}),
         ({"limits": {"t": {"rate_limit": "1/h"}}}, None),
         ({"limits": {"t": {"key_rate_limit": "1/h"}}}, None),
         ({"limits": {"t": {"global_concurrency": 1}}}, {"state": "processing"}),
@@ -156,7 +250,7 @@ def test_locked_table_is_not_calm(engine: Engine) -> None:
         ({"started_at": func.now() + timedelta(hours=1)}, None),
         ({}, {"state": "done", "topic": "urgent", "updated_at": LATER}),
     ],
-    ids=["long job", "rate", "rate of a key", "concurrency", "long FIFO job", "new worker", "between two jobs"],
+    ids=["own long job", "rate", "rate of a key", "concurrency", "long FIFO job", "new worker", "between two jobs"],
 )
 def test_late_jobs_with_an_ordinary_cause_are_no_stall(engine: Engine, worker: Any, other_job: Any) -> None:
     insert_worker(engine, **worker)
