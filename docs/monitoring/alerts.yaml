@@ -39,7 +39,7 @@ groups:
           severity: critical
         annotations:
           summary: 'A job of {{ $labels.topic }} has been ready for {{ $value | humanizeDuration }}.'
-          description: There are too few workers, all slots are occupied, or no worker handles this topic.
+          description: There are too few workers, all slots are occupied, or the topic is on hold or has no worker.
 
       - alert: BrooqSchedulesLate
         expr: max by (queue, topic) (brooq_schedule_lateness_seconds) > 120

@@ -269,7 +269,7 @@ class GaugeCollector:
             GaugeMetricFamily("brooq_jobs", f"Jobs by state. {note}", labels=["topic", "state"]),
             GaugeMetricFamily(
                 "brooq_ready_oldest_age_seconds",
-                f"Age of the oldest ready job; 0 if paused or held. {note}",
+                f"Age of the oldest ready job; 0 if paused, or for up to an hour if held. {note}",
                 labels=["topic"],
             ),
             GaugeMetricFamily(

@@ -239,6 +239,36 @@ def test_long_waiting_jobs(engine: Engine, database_url: URL) -> None:
     assert "busy (" not in invoke("check", "--long-wait", "20m", url=database_url).out
 
 
+def test_hold_excuses_a_wait_of_an_hour_and_a_pause_any(engine: Engine) -> None:
+    insert_worker(engine)
+    run_sql(engine, "INSERT INTO brooq_hold VALUES ('t', now() + interval '5 min')")
+    insert_jobs(engine, "pending", available_at="now() - interval '59 min'")
+    assert [finding.level for finding in findings_for(engine, "ready jobs")] == [Level.NOTE]
+    insert_jobs(engine, "pending", available_at="now() - interval '61 min'")
+
+    problem = single_problem(engine, "ready jobs")
+
+    assert "on hold: t (oldest 1h1m" in problem.text
+    assert "workers" not in " ".join(problem.advice)
+    pause = problem.advice[-1].partition("brooq-worker ")[2].replace("TOPIC", "t")
+    assert invoke(*pause.split(), url=engine.url).code == 0
+    assert {finding.level for finding in findings_for(engine, "ready jobs")} == {Level.NOTE}
+
+
+@pytest.mark.extended
+def test_long_hold_is_reported_apart_from_other_late_topics(engine: Engine) -> None:
+    run_sql(engine, "INSERT INTO brooq_hold VALUES ('t', now() + interval '5 min')")
+    for topic in ("t", "mail"):
+        insert_jobs(engine, "pending", topic=topic, available_at="now() - interval '2 h'")
+
+    held, other = findings_for(engine, "ready jobs")
+
+    assert (re.findall(r"(\w+) \(oldest", held.text), re.findall(r"(\w+) \(oldest", other.text)) == (["t"], ["mail"])
+    assert [finding.level for finding in findings_for(engine, "ready jobs", long_wait=timedelta(hours=3))] == [
+        Level.NOTE
+    ]
+
+
 @pytest.mark.extended
 def test_invalid_schedule(engine: Engine) -> None:
     run_sql(

@@ -131,7 +131,7 @@ def test_active_job_queries_use_partial_indexes(
             insert_jobs(history_engine, "t", pending=1_000, failed=100, processing=50)
             execute(history_engine, "ANALYZE job")
         counts, ages = (
-            generic_plan(history_engine, query()) for query in (stats_sql.active_counts, stats_sql.ready_ages)
+            generic_plan(history_engine, query()) for query in (stats_sql.active_counts, stats_sql.unexcused_ages)
         )
 
         assert "Seq Scan on job" not in counts + ages
@@ -139,7 +139,7 @@ def test_active_job_queries_use_partial_indexes(
         assert "job_leased" in counts
         assert "job_ready_topic" in ages
         assert count_blocks(history_engine, stats_sql.active_counts()) < 1_200  # of 30,000; each active row, at worst
-        assert count_blocks(history_engine, stats_sql.ready_ages()) < 100
+        assert count_blocks(history_engine, stats_sql.unexcused_ages()) < 100
 
 
 def count_blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[Any, ...]]) -> int:
@@ -149,15 +149,18 @@ def count_blocks(engine: Engine, statement: AnySelect | CompoundSelect[*tuple[An
     return int(plan[0]["Plan"]["Shared Hit Blocks"] + plan[0]["Plan"]["Shared Read Blocks"])
 
 
-def test_paused_topic_does_not_fire_the_backlog_alert(engine: Engine, make_queue: MakeQueue) -> None:
+def test_only_a_pause_or_a_short_hold_silences_the_backlog_alert(engine: Engine, make_queue: MakeQueue) -> None:
     registry = CollectorRegistry()
-    run_sql(engine, "INSERT INTO job (topic, available_at) VALUES ('paused', 'yesterday'), ('late', 'yesterday')")
+    for topic, minutes in {"paused": 61, "late": 11, "held": 59, "held_too_long": 61}.items():
+        run_sql(engine, f"INSERT INTO job (topic, available_at) VALUES ('{topic}', now() - interval '{minutes} min')")
+    run_sql(engine, "INSERT INTO brooq_hold SELECT topic, now() + interval '5 min' FROM job WHERE topic <> 'late'")
     with engine.begin() as connection:
         brooq.pause(connection, "paused")
 
     make_queue(engine, registry=registry).start()
 
-    eventually(lambda: len(values(registry, "brooq_ready_oldest_age_seconds")) == 2)
+    eventually(lambda: len(values(registry, "brooq_ready_oldest_age_seconds")) == 4)
     ages = values(registry, "brooq_ready_oldest_age_seconds")
-    assert ages[("paused",)] == 0
+    assert ages[("paused",)] == ages[("held",)] == 0
+    assert ages[("held_too_long",)] > 3600
     assert ages[("late",)] > 600
