@@ -120,6 +120,17 @@ def test_missing_pool_hold_and_gone_worker_are_named(engine: Engine) -> None:
 
 
 @EXTENDED
+def test_jobs_of_a_renamed_task_get_the_advice_to_keep_the_topic(engine: Engine) -> None:
+    insert_worker(engine, topics=["new_name"])
+    insert_jobs(engine, "pending")
+    advice = '@queue.task("old_name")'
+
+    assert advice in top_warnings(engine)["unserved"]
+    assert advice in " ".join(single_problem(engine, "workers").advice)
+    assert advice in " ".join(single_problem(engine, "topics", topics=frozenset({"new_name"})).advice)
+
+
+@EXTENDED
 def test_fault_stops_only_the_topics_that_no_other_worker_can_claim(engine: Engine) -> None:
     insert_worker(engine, topics=["t", "u"], limits={"(faults)": {"eventloop": ["t"], "of the future": []}})
     (job_id,) = insert_jobs(engine, "pending", available_at="now()")
