@@ -66,25 +66,32 @@ class PlanChecker:
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         ttls = dict.fromkeys(TERMINAL, timedelta(days=30))
-        self.statements: list[tuple[str, Any]] = []
+        self.statements: list[tuple[list[tuple[str, Any]], str, Any]] = []
+        """Each statement with its parameters, after the settings of its transaction."""
+        self._settings: list[tuple[str, Any]] = []
         event.listen(engine, "before_cursor_execute", self._record)
         self.backend = Backend(engine, ttls=ttls, timeout=timedelta(seconds=20))
 
     def _record(self, _connection: Any, _cursor: Any, statement: str, parameters: Any, *_: Any) -> None:
-        self.statements.append((statement, parameters))
+        if "set_config" in statement:
+            self._settings.append((statement, parameters))
+        else:
+            self.statements.append((self._settings, statement, parameters))
+            self._settings = []
 
     def uncached(self) -> Backend:
         """Return the backend with an empty cache."""
         self.backend._cache.clear()
         return self.backend
 
-    def check(self, run_query: Callable[[], Any], max_pages: int = MAX_PAGES) -> None:
-        """Call *run_query* and EXPLAIN each statement that it executes."""
+    def check(self, run_query: Callable[[], Any], max_pages: int = MAX_PAGES, *, tuned: bool = False) -> None:
+        """Call *run_query* and EXPLAIN each statement that it executes; if *tuned*, with the backend's settings."""
         self.statements.clear()
         run_query()
-        executed = [pair for pair in self.statements if "set_config" not in pair[0]]
-        for statement, parameters in executed:
+        for settings, statement, parameters in list(self.statements):
             with self.engine.connect() as connection:
+                for setting in settings if tuned else ():
+                    connection.exec_driver_sql(*setting)
                 explained = connection.exec_driver_sql(
                     f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}", parameters
                 )
@@ -136,6 +143,19 @@ def test_later_pages_use_partial_indexes(checker: PlanChecker) -> None:
         first = checker.backend.list_jobs(query, None, 20)
         if first.next is not None:
             checker.check(partial(checker.backend.list_jobs, query, first.next, 20))
+
+
+def test_job_list_reads_only_the_last_day_of_a_week(engine: Engine) -> None:
+    insert_jobs(engine, "done", count=70_000, updated_at="now() - interval '7 days' * (1 - generate_series / 70000.0)")
+    # In a table of millions of jobs, a scan looks cheaper than the indexes. This cost has that effect on a small one.
+    run_sql(engine, f'ANALYZE job; ALTER DATABASE "{engine.url.database}" SET random_page_cost = 400')
+    engine.dispose()
+    checker, rare_topic = PlanChecker(engine), JobQuery(topics=("rare",))
+    checker.backend.get_max_age()
+
+    checker.check(partial(checker.backend.count_states, JobQuery()), max_pages=500, tuned=True)
+    checker.check(partial(checker.backend.count_jobs, rare_topic), max_pages=500, tuned=True)
+    checker.check(partial(checker.backend.list_jobs, rare_topic, None, 50), max_pages=500, tuned=True)
 
 
 def test_members_of_a_limit_do_not_scan_the_backlog(engine: Engine) -> None:

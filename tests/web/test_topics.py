@@ -5,14 +5,17 @@ from __future__ import annotations
 import html
 import re
 import threading
+from datetime import timedelta
 from urllib.parse import urlencode
 
 import pytest
-from sqlalchemy import Engine, StaticPool, create_engine, event
+from sqlalchemy import Engine, StaticPool, create_engine, event, func, select, true
 from werkzeug.test import TestResponse
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.admin import stats
+from sqlalchemy_brooq.db.sql import stats as stats_sql
+from sqlalchemy_brooq.web.backend import DAY_BUCKETS, Backend
 from tests.support.catalogs import run_sql
 from tests.support.commands import invoke, invoke_json
 from tests.support.dashboard import plain_text, top_warnings, topic_headings, topic_reasons
@@ -168,6 +171,22 @@ def test_large_day_is_estimated_except_for_dead_jobs(
     page = api.get_page(PAGE)
     assert "is estimated from a sample" in page
     assert re.search("Last hour: 50[01] enqueued", page)
+
+
+@pytest.mark.extended
+def test_statistics_of_a_day_may_exceed_the_statement_timeout(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    def slow_down(name: str) -> None:
+        build = getattr(stats_sql, name)
+        sleep = select(true()).select_from(func.pg_sleep(0.6)).scalar_subquery()
+        monkeypatch.setattr(stats_sql, name, lambda *args: build(*args).where(sleep))
+
+    insert_jobs(engine, "dead", last_error="'E: x'")
+    slow_down("recently_dead")
+    slow_down("throughput")
+    backend = Backend(engine, timedelta(milliseconds=500))
+
+    assert [group.dead for group in backend.list_failures()] == [1]
+    assert sum(backend.get_throughput(*DAY_BUCKETS, "t").topics["t"].dead) == 1
 
 
 def test_workers_page_shows_all_topics_with_limits(engine: Engine, api: ApiClient) -> None:
