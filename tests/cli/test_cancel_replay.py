@@ -11,10 +11,12 @@ from typing import Any
 from uuid import UUID
 
 import pytest
-from sqlalchemy import URL, Engine, text
+from sqlalchemy import URL, Engine, func, text
 
 from sqlalchemy_brooq.admin import bulk
+from sqlalchemy_brooq.cli import actions
 from tests.support.commands import Terminal, brooq_worker, invoke, render_url
+from tests.support.incident import update_job
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.waiting import job_row
@@ -76,6 +78,20 @@ def test_confirmation_from_pipe(engine: Engine, database_url: URL) -> None:
     yes = invoke(*arguments, url=database_url, stdin="y\n")
     assert (yes.code, yes.out, yes.err) == (0, "replayed 2 jobs\n", "Replay 2 jobs (2 dead)? y\n")
     assert count_by_state(engine) == {"dead": 2, "pending": 2}
+
+
+def test_cancel_by_state_spares_a_job_that_has_since_started(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, _ = insert_jobs(engine, "pending", count=2)
+
+    def start_and_confirm(_description: str) -> bool:
+        lease = {"claimed_at": func.now(), "locked_by": "w1", "locked_until": func.now()}
+        update_job(engine, started, state="processing", attempts=1, **lease)
+        return True
+
+    monkeypatch.setattr(actions, "_confirm", start_and_confirm)
+
+    assert invoke("cancel", "--state", "pending", url=engine.url).code == 0
+    assert count_by_state(engine) == {"canceled": 1, "processing": 1}
 
 
 def test_yes_skips_confirmation(engine: Engine, database_url: URL) -> None:

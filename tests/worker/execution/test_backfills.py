@@ -51,6 +51,19 @@ def test_job_is_pending_between_batches(session: Session, queue: brooq.Queue) ->
     assert (job.result, child.result, successor.state, counters(session)) == ([7], [7], "pending", ONCE)
 
 
+def test_batches_without_row_locks_skip_no_row(session: Session, queue: brooq.Queue) -> None:
+    batches: list[list[int]] = []
+
+    @queue.handler("t", transactional=True)
+    def handle(claim: Claim, session: Session) -> None:
+        batches.append([item.id for item in claim.next_batch(session, select(Item), size=3)])
+
+    session.add(Job("t"))
+    drain(session, queue)
+
+    assert batches == [[1, 2, 3], [4, 5, 6], [7]]
+
+
 @pytest.mark.extended
 def test_each_batch_has_its_own_attempts(session: Session, queue: brooq.Queue) -> None:
     errors = [ValueError(), None, brooq.Snooze("1s"), brooq.RetryLater("1s"), None, ValueError("last"), None]
