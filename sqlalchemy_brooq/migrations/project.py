@@ -8,7 +8,8 @@ from __future__ import annotations
 import ast
 import re
 import sys
-from contextlib import chdir
+from collections.abc import Iterator
+from contextlib import chdir, contextmanager
 from pathlib import Path
 from typing import Final
 from uuid import uuid4
@@ -76,17 +77,36 @@ def add_revision(config_file: Path) -> bool:
         if _newest_mentioned(own) == REVISION:
             return False
         upgrades, downgrades = _function_bodies(scripts)
-        scripts.generate_revision(
-            uuid4().hex[-12:],  # like alembic's own
-            f"sqlalchemy-brooq {REVISION}",
-            head=scripts.get_heads() or None,  # merges the library's branch, if version_locations lists it
-            version_path=_version_path(scripts, [script for script in own if script.is_head]),
-            config=config,
-            imports="",
-            upgrades=upgrades,
-            downgrades=downgrades,
-        )
+        directory = _version_path(scripts, [script for script in own if script.is_head])
+        with _report_written_revision(directory):
+            scripts.generate_revision(
+                uuid4().hex[-12:],  # like alembic's own
+                f"sqlalchemy-brooq {REVISION}",
+                head=scripts.get_heads() or None,  # merges the library's branch, if version_locations lists it
+                version_path=directory,
+                config=config,
+                imports="",
+                upgrades=upgrades,
+                downgrades=downgrades,
+            )
     return True
+
+
+@contextmanager
+def _report_written_revision(directory: Path) -> Iterator[None]:
+    """Name the new file in *directory* if the block fails after writing it, as when a post-write hook raises."""
+    before = set(directory.rglob("*.py"))
+    try:
+        yield
+    except Exception as error:
+        if not (written := set(directory.rglob("*.py")) - before):
+            raise
+        reason = f"{type(error).__name__}: {error}".partition("\n")[0]
+        raise CommandError(
+            f"the revision was written to {min(written).resolve()}, but alembic then failed to run a post-write hook"
+            f" or to import the file ({reason}): check the file and apply it as usual,"
+            " or delete it, fix the cause and run this command again"
+        ) from error
 
 
 def _newest_mentioned(scripts: list[Script]) -> str | None:

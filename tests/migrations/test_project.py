@@ -157,6 +157,26 @@ def test_error_writes_nothing(tmp_path: Path, options: str, files: dict[str, str
     assert set(tmp_path.rglob("*.py")) == before
 
 
+@pytest.mark.parametrize(
+    "hook",
+    [
+        "console_scripts\nlint.entrypoint = not_installed",
+        pytest.param("exec\nlint.executable = not_installed", marks=pytest.mark.extended),
+    ],
+    ids=["alembic's error", "other error"],
+)
+def test_failed_hook_names_the_written_revision(tmp_path: Path, hook: str) -> None:
+    create_environment(tmp_path / "db")
+    write(tmp_path / "alembic.ini", f"{RELATIVE}[post_write_hooks]\nhooks = lint\nlint.type = {hook}")
+
+    result = invoke("init", cwd=tmp_path)
+
+    (added,) = tmp_path.glob("db/versions/*.py")
+    assert result.code == 1
+    assert f"was written to {added.resolve()}" in result.err
+    assert "not_installed" in result.err
+
+
 def test_multidb_template_is_rejected(tmp_path: Path) -> None:
     run_alembic("init --template multidb db", tmp_path)
 
