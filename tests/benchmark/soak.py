@@ -60,7 +60,11 @@ class Sample(NamedTuple):
 
 
 class Trend(NamedTuple):
-    """A row of the summary. It is level if it grows by at most the fraction *tolerance* in the last quarter."""
+    """A row of the summary.
+
+    It is level if the last quarter exceeds the highest earlier one by at most the fraction *tolerance*. The third
+    quarter alone would not do, because the table shrinks and grows with each vacuum.
+    """
 
     label: str
     field: str
@@ -148,7 +152,8 @@ def format_summary(samples: Sequence[Sample]) -> Iterator[str]:
     for trend in TRENDS:
         values = [_aggregate(trend, quarter) for quarter in quarters]
         cells = ["-" if value is None else f"{value:,.{trend.digits}f}" for value in values]
-        yield format_row([trend.label, *cells, _verdict(trend, values[2], values[3])])
+        highest = max((value for value in values[:3] if value is not None), default=None)
+        yield format_row([trend.label, *cells, _verdict(trend, highest, values[3])])
 
 
 def _aggregate(trend: Trend, samples: Sequence[Sample]) -> float | None:

@@ -93,11 +93,13 @@ class Trial:
         processes: int = 1,
         batched: bool = False,
         queues: int = 1,
+        discard: int = 0,
     ) -> Metrics:
         """Measure the latency from the producer's commit to the start of the handler.
 
         With several worker *processes*, each of which runs *queues* workers, also count their statements.
-        If *batched*, each of the *count* transactions enqueues `JOBS_PER_BATCH` jobs.
+        If *batched*, each of the *count* transactions enqueues `JOBS_PER_BATCH` jobs. The percentiles leave out the
+        first *discard* jobs, which measure the workers' cold start.
         """
         size = JOBS_PER_BATCH if batched else 1
         with (
@@ -124,7 +126,7 @@ class Trial:
             commits = committed.timestamps()
             latencies = [(start - commits[n // size]) * 1000 for n, start in enumerate(started.timestamps())]
         return {
-            **percentiles(latencies),
+            **percentiles(latencies[discard:]),
             "max ms": max(latencies),
             "enqueued/s": len(latencies) / seconds,
             "claims/job": (claims - claims_before) / len(latencies),

@@ -252,10 +252,18 @@ def throttled_topics(trial: FeatureTrial) -> Iterator[Figure]:
 def many_workers(trial: FeatureTrial) -> Iterator[Figure]:
     metrics = trial.with_queue(default_queue).pickup(trial.scaled(360), 1 / 30, processes=12, queues=4)
     yield Figure("claim statements per job, 48 workers at 30 jobs/s", metrics["claims/job"], at_most=15)
-    yield Figure("pickup p95, ms", metrics["p95 ms"], at_most=100)
-    yield Figure("  pickup p50, ms", metrics["p50 ms"])
     yield Figure("  statements of any kind per job", metrics["statements/job"])
     yield Figure("  jobs enqueued per second", metrics["enqueued/s"])
+
+
+@scenario
+def many_workers_pickup(trial: FeatureTrial) -> Iterator[Figure]:
+    # With 48 workers, two cores would be saturated.
+    cold_start = trial.scaled(3 * 30, minimum=0)  # the jobs of the first three seconds
+    count = cold_start + trial.scaled(360)
+    metrics = trial.with_queue(default_queue).pickup(count, 1 / 30, processes=12, discard=cold_start)
+    yield Figure("pickup p95, 12 workers at 30 jobs/s, ms", metrics["p95 ms"], at_most=100)
+    yield Figure("  pickup p50, ms", metrics["p50 ms"])
 
 
 @scenario
