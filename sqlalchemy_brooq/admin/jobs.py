@@ -146,6 +146,14 @@ class JobQuery:
             return None
         return _default_start(self.ended_until) if self.created_since is None else self.created_since
 
+    @property
+    def is_within_last_day(self) -> bool:
+        """Whether a bounded search does not have to read the jobs that finished before the `DEFAULT_PERIOD`."""
+        if (start := self.period) is None:
+            return not self.any_time and self.until is None
+        age = start if isinstance(start, timedelta) else datetime.now(UTC) - start
+        return age <= DEFAULT_PERIOD
+
     def conditions(self, *, bounded: bool = False, now: datetime | None = None) -> Conditions:
         """Return the SQL conditions, limited to `period` if *bounded*. Ages count back from *now* if it is given."""
         filters = self._filters(bounded=bounded, now=now)

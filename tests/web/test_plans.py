@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
@@ -156,6 +156,29 @@ def test_job_list_reads_only_the_last_day_of_a_week(engine: Engine) -> None:
     checker.check(partial(checker.backend.count_states, JobQuery()), max_pages=500, tuned=True)
     checker.check(partial(checker.backend.count_jobs, rare_topic), max_pages=500, tuned=True)
     checker.check(partial(checker.backend.list_jobs, rare_topic, None, 50), max_pages=500, tuned=True)
+
+
+@pytest.mark.parametrize(
+    ("state", "query"),
+    [
+        ("done", JobQuery(error="rare", since=7 * DAY)),
+        ("done", JobQuery(error="rare", since=datetime.now(UTC) - 7 * DAY)),
+        ("done", JobQuery(error="rare", until=HOUR)),
+        ("pending", JobQuery(error="rare")),
+    ],
+    ids=["age", "start date", "only an end", "huge backlog"],
+)
+def test_search_of_most_jobs_may_scan_the_table(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, state: str, query: JobQuery
+) -> None:
+    monkeypatch.setattr("sqlalchemy_brooq.web.backend.MAX_VOLUME", 10)
+    insert_jobs(engine, state, count=10)
+    checker = PlanChecker(engine)
+
+    checker.backend.list_jobs(query, None, 50)
+
+    settings, _, _ = checker.statements[-1]
+    assert "enable_seqscan" not in str(settings)
 
 
 def test_members_of_a_limit_do_not_scan_the_backlog(engine: Engine) -> None:
