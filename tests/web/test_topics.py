@@ -189,6 +189,15 @@ def test_statistics_of_a_day_may_exceed_the_statement_timeout(engine: Engine, mo
     assert sum(backend.get_throughput(*DAY_BUCKETS, "t").topics["t"].dead) == 1
 
 
+@pytest.mark.extended
+def test_statistics_of_a_day_get_no_extra_time_for_a_lock(engine: Engine) -> None:
+    with engine.begin() as connection:
+        connection.exec_driver_sql("LOCK TABLE job")
+        page = ApiClient(engine, statement_timeout="200ms").get_page("/parts/failures")
+
+    assert "waited too long for a lock" in page
+
+
 def test_workers_page_shows_all_topics_with_limits(engine: Engine, api: ApiClient) -> None:
     topics = [f"t{n}" for n in range(10, 40)]
     insert_worker(engine, topics=topics, limits={topic: {"fifo": True} for topic in topics[-9:]})
