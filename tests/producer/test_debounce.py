@@ -57,6 +57,17 @@ def test_max_delay_counts_from_first_enqueue(engine: Engine, max_delay: str | No
     assert row["available_at"] - row["created_at"] == timedelta(minutes=minutes)
 
 
+@pytest.mark.parametrize("key", [None, pytest.param("k", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("is_one_flush", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_debounced_job_has_its_place_in_the_fifo_order(session: Session, key: str | None, is_one_flush: bool) -> None:
+    for n, topic in enumerate("ttut"):  # the members of a Limit have one order
+        session.add(Job(topic, n, concurrency_key=key, debounce_key="d" if n == 1 else None))
+        if not is_one_flush:
+            session.flush()
+
+    assert list(session.scalars(select(Job.payload).order_by(Job.created_at, Job.id))) == [0, 1, 2, 3]
+
+
 @pytest.mark.extended
 def test_available_at_has_no_default_limit(engine: Engine) -> None:
     commit(engine, debounced_job())

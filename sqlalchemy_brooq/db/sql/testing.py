@@ -105,9 +105,6 @@ def advance_time() -> Executable:
     timestamps = {name: JOB.c[name] - _BY for name in ("available_at", "created_at", "updated_at", "expires_at")}
     elapsed = func.greatest(JOB.c.updated_at, func.now(), type_=TIMESTAMP) - func.now()
     timestamps["updated_at"] -= elapsed
-    # A debounced job's max_delay counts from created_at. Other jobs must all shift equally, to keep their FIFO order.
-    is_debounced = JOB.c.debounce_key.is_not(None) & JOB.c.concurrency_key.is_(None)
-    timestamps["created_at"] = case((is_debounced, timestamps["created_at"] - elapsed), else_=timestamps["created_at"])
     # After an attempt, updated_at is no longer the time of the enqueue. claimed_at is an upper bound for that time.
     timestamps["expires_at"] -= (
         func.greatest(JOB.c.updated_at, JOB.c.claimed_at, func.now(), type_=TIMESTAMP) - func.now()
