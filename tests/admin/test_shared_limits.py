@@ -110,7 +110,8 @@ def test_other_disagreements(engine: Engine, api: ApiClient, first: Any, second:
     insert_member_worker(engine, "w2", serves="t", **second)
 
     assert api.get("topics/crm/limits")["workers_differ"]
-    assert findings(engine, "limits")[0]["level"] == level
+    (finding,) = findings(engine, "limits")
+    assert (finding["level"], "out of order" in finding["text"]) == (level, "fifo" in first)
     assert 'id="other-limits"' in api.get_page("/topic?name=crm")
 
 
