@@ -12,11 +12,13 @@ from sqlalchemy import Engine
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.worker.claiming import search
 from sqlalchemy_brooq.worker.claiming.prefetch import AutoPrefetch
+from sqlalchemy_brooq.worker.options import RunOptions
 from tests.support.lease_log import LEASE_LOG_DDL
-from tests.support.limited_topics import Start, execute
+from tests.support.limited_topics import Start, execute, snooze_once
 from tests.support.queues import MakeQueue
 from tests.support.waiting import WAIT_TIMEOUT
 from tests.worker.claiming.blocking import Handlers
+from tests.worker.claiming.members import StartPool
 
 
 @pytest.fixture
@@ -44,6 +46,22 @@ def start(engine: Engine, make_queue: MakeQueue, release: threading.Event) -> St
         return queue
 
     return start_worker
+
+
+@pytest.fixture
+def start_pool(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> StartPool:
+    """Starts a worker that has the members ``a``, ``b`` and ``c`` of a Limit, and serves some of them."""
+
+    def start(limit: brooq.Limit, served: str = "abc", handler: Any = snooze_once, **settings: Any) -> brooq.Queue:
+        queue = make_queue(engine, **settings)
+        for topic in "abc":
+            queue.register(topic, handler, limit=limit)
+        with monkeypatch.context() as patch:
+            patch.setattr(RunOptions, "select", lambda _, handlers: {topic: handlers[topic] for topic in served})
+            queue.start()
+        return queue
+
+    return start
 
 
 @pytest.fixture

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from itertools import pairwise
 from typing import Any, Final
 
@@ -20,18 +19,17 @@ from sqlalchemy_brooq.worker.claiming import limits
 from sqlalchemy_brooq.worker.options import RunOptions
 from tests.support.engines import make_async_engine
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
-from tests.support.limited_topics import SEARCH, assert_stays_at, execute, snooze_once, wait_for_states
+from tests.support.limited_topics import SEARCH, assert_stays_at, execute, wait_for_states
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
 from tests.support.recording import await_statements, capture_statements
+from tests.support.rows import insert_jobs
 from tests.support.waiting import eventually
 from tests.worker.claiming.blocking import OVERDUE, Handlers, add
+from tests.worker.claiming.members import FIFO, StartPool, claimed, do_nothing, numbered
 
-FIFO: Final = brooq.Limit("crm", fifo=True)
 ONE_AT_A_TIME: Final = brooq.Limit("crm", global_concurrency=1)
 NUMBERS: Final = select(Table("number", MetaData(), Column("n", Integer, primary_key=True)))
 extended: Final = pytest.mark.extended
-
-StartPool = Callable[..., brooq.Queue]
 
 
 @pytest.fixture(autouse=True)
@@ -39,41 +37,8 @@ def _lease_log(engine: Engine, no_reclaims: None, frequent_searches: None) -> No
     execute(engine, LEASE_LOG_DDL)
 
 
-@pytest.fixture
-def start_pool(engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch) -> StartPool:
-    """Starts a worker that has the members ``a``, ``b`` and ``c`` of a Limit, and serves some of them."""
-
-    def start(limit: brooq.Limit, served: str = "abc", handler: Any = snooze_once, **settings: Any) -> brooq.Queue:
-        queue = make_queue(engine, **settings)
-        for topic in "abc":
-            queue.register(topic, handler, limit=limit)
-        with monkeypatch.context() as patch:
-            patch.setattr(RunOptions, "select", lambda _, handlers: {topic: handlers[topic] for topic in served})
-            queue.start()
-        return queue
-
-    return start
-
-
-def numbered(topics: str, key: str | None = "k") -> list[brooq.Job]:
-    return [brooq.Job(topic, {"n": n}, concurrency_key=key) for n, topic in enumerate(topics)]
-
-
-def claimed(engine: Engine) -> str:
-    return "".join(row.topic for row in LeaseLog(engine, *"abc").claims)
-
-
-def do_nothing(claim: brooq.Claim) -> None: ...
-
-
-@pytest.mark.parametrize(
-    "option",
-    [
-        "global_concurrency",
-        pytest.param("local_concurrency", marks=extended),
-        pytest.param("key_concurrency", marks=extended),
-    ],
-)
+@extended
+@pytest.mark.parametrize("option", ["global_concurrency", "local_concurrency", "key_concurrency"])
 def test_concurrency_counts_all_members(engine: Engine, make_queue: MakeQueue, handlers: Handlers, option: str) -> None:
     member = {"limit": brooq.Limit("crm", **dict[str, Any]({option: 2}))}
     add(engine, "a", 4, concurrency_key="k")
@@ -86,6 +51,25 @@ def test_concurrency_counts_all_members(engine: Engine, make_queue: MakeQueue, h
         handlers.wait_for(a=1, b=1)
     handlers.finish()
     wait_for_states(engine, done=8)
+
+
+def test_concurrency_counts_members_that_the_worker_does_not_serve(engine: Engine, start_pool: StartPool) -> None:
+    insert_jobs(engine, "processing", topic="b")
+    add(engine, "a")
+
+    start_pool(ONE_AT_A_TIME, "a")
+
+    assert_stays_at(engine, processing=1, pending=1)
+    execute(engine, "DELETE FROM job WHERE topic = 'b'")
+    wait_for_states(engine, done=1)
+
+
+def test_member_uses_the_token_of_a_key_for_its_siblings(engine: Engine, start_pool: StartPool) -> None:
+    add_jobs(engine, *numbered("ab"))
+
+    start_pool(brooq.Limit("crm", key_rate_limit="1/h"), handler=do_nothing)
+
+    assert_stays_at(engine, done=1, pending=1)
 
 
 @pytest.mark.parametrize("option", ["rate_limit", pytest.param("key_rate_limit", marks=extended)])
@@ -238,18 +222,17 @@ def test_own_limits_and_override_of_a_member_apply_in_addition(
     handlers.assert_stay_at(engine, a=1, b=1, c=5)
 
 
-def test_member_waits_for_the_lock_of_its_own_topic(engine: Engine, start_pool: StartPool) -> None:
+@pytest.mark.parametrize("limit", [ONE_AT_A_TIME, FIFO], ids=["alone", "merged"])
+def test_member_waits_for_the_lock_of_its_own_topic(engine: Engine, start_pool: StartPool, limit: brooq.Limit) -> None:
     """A worker whose code has no Limit yet locks only that row."""
-    add(engine, "a")
-    execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('a'), ('crm')")
+    add(engine, "b")
+    execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('a'), ('b'), ('c'), ('crm')")
 
     with engine.begin() as older_worker:
-        older_worker.execute(text("SELECT FROM brooq_limit WHERE topic = 'a' FOR UPDATE"))
+        older_worker.execute(text("SELECT FROM brooq_limit WHERE topic = 'b' FOR UPDATE"))
         with capture_statements(engine) as statements:
-            start_pool(ONE_AT_A_TIME)
-            eventually(
-                lambda: sum("INTO brooq_limit" in each for each in statements) > 4 or LeaseLog(engine, "a").claims
-            )
+            start_pool(limit)
+            eventually(lambda: sum("INTO brooq_limit" in each for each in statements) > 4 or claimed(engine))
         assert count_by_state(engine) == {"pending": 1}
 
     wait_for_states(engine, done=1)
