@@ -234,7 +234,8 @@ class Queue:
                 task: Task[P, R] = task_class(function, topic, options)
             with self._state.registering(f"the handler for {task.topic!r}") as registry:
                 handler = parameters_of(task).make_handler()
-                registry.add(task.topic, handler, task.options, self.config, task=task)
+                declares_key = bool(options.get("concurrency_key"))
+                registry.add(task.topic, handler, task.options, self.config, task=task, declares_key=declares_key)
                 registry.tasks[task.topic] = task
             return task
 

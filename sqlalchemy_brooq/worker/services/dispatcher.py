@@ -31,6 +31,7 @@ from sqlalchemy_brooq.worker.store import (
     DispatchResult,
     JobStore,
     Settlement,
+    TopicLimits,
 )
 
 SETTLE_DELAY: Final = 0.1
@@ -110,6 +111,14 @@ class Dispatcher(Service):
         self._planner.notify(topics)
         self.wake()
 
+    def check_all_topics(self) -> None:
+        """Like `check_for_jobs`, but also claim for the limited topics whose status has not changed.
+
+        The status stays the same when the resolver moves a blocked job that was ahead of a ready one in a FIFO key.
+        """
+        self._planner.search_now()
+        self.check_for_jobs()
+
     def stop_claiming(self) -> None:
         """Stop claiming and wait briefly for a claim in progress. Outcomes are still written."""
         self._planner.stop()
@@ -179,8 +188,15 @@ class Dispatcher(Service):
         finally:
             if unwritten:
                 self._resolve_unwritten(list(unwritten))
+        if request is not None and request.limited is not None:
+            self._report_missing_keys(request.limited, result.claims)
         self._announce(written)
         return result.claims
+
+    def _report_missing_keys(self, topic: TopicLimits, claims: Sequence[Claim]) -> None:
+        for claim in claims:
+            if self.handlers[claim.topic].declares_key and topic.has_no_key(claim.id):
+                self._tracker.reporter.key_missing(claim)
 
     def _announce(self, written: list[Attempt]) -> None:
         """Search for the end of a new hold on a topic, and notify all workers of released prefetched jobs."""

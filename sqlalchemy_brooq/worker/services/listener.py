@@ -86,7 +86,7 @@ class Listener(Service):
                 driver.execute(SQL("LISTEN {}").format(Identifier(channel)))  # Core has no construct for it
                 self._listening = not is_server_read_only(driver)
         if self._listening:
-            self._dispatcher.check_for_jobs()  # jobs may have arrived before LISTEN
+            self._dispatcher.check_all_topics()  # notifications before LISTEN are lost
         elif not self._connection.is_direct:
             self._behind_pooler = True
             self._connection.drop()

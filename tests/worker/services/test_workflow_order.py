@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from typing import Any
 from uuid import UUID
@@ -12,11 +13,14 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, testing
+from sqlalchemy_brooq.worker.claiming import limits
+from sqlalchemy_brooq.worker.services.listener import Listener
 from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.catalogs import run_sql
 from tests.support.failed_jobs import replay
 from tests.support.graphs import chain, end, resolve, statuses
 from tests.support.queues import MakeQueue, add_jobs, count_by_state, count_rows, fast_config, transactions_on
+from tests.support.recording import capture_statements
 from tests.support.waiting import eventually
 
 Drain = Callable[[], list[Any]]
@@ -205,6 +209,29 @@ def test_workflow_does_not_change_the_order_of_another_topic(session: Session, d
     session.commit()
 
     assert drain() == ["first", "second"]
+
+
+@pytest.mark.extended
+def test_job_starts_if_a_child_was_moved_behind_it_before_the_worker_listened(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_listen, listen = threading.Event(), Listener.run_once
+    monkeypatch.setattr(Listener, "run_once", lambda self: listen(self) if may_listen.is_set() else 0.01)
+    monkeypatch.setattr(limits, "FALLBACK_INTERVAL", 3_600)
+    child = keyed("child", keyed("parent"), idempotency_key="child")
+    add_jobs(engine, child)
+    resolve(engine)
+    run_sql(engine, "UPDATE job SET created_at = '2000-01-01' WHERE idempotency_key = 'child'")
+    queue = make_queue(engine)
+    queue.register("t", lambda _: None, fifo=True)
+    with capture_statements(engine) as statements:
+        queue.start()
+        eventually(lambda: sum("arrivals" in statement for statement in statements) >= 2)  # checks of the status
+
+    run_sql(engine, "UPDATE job SET created_at = now() WHERE idempotency_key = 'child'")  # as a resolver does
+    may_listen.set()
+
+    eventually(lambda: count_by_state(engine) == {"done": 2})
 
 
 def test_locked_child_is_moved_later(engine: Engine, drain: Drain) -> None:
