@@ -158,7 +158,7 @@ class Auditor:
             unfenced_writes=self._scalar(UNFENCED_WRITES),
             early_requeues=self._scalar(EARLY_REQUEUES),
             exceeded_limits=sum(map(gt, peaks, (GLOBAL_CONCURRENCY, KEY_CONCURRENCY, 1)))
-            + count_exceeded_limits(members),
+            + count_exceeded_limits(self._engine),
             reordered=fifo.reordered() + members.reordered(),
             reaped=self._scalar(REAPED),
             failed=sum(count for _, new, count in transitions if new == "failed"),

@@ -1,4 +1,4 @@
-"""Three tasks in two pools that share one order, one concurrency limit and one rate."""
+"""Four tasks in two pools that share one order, one concurrency limit and one rate. One has its own limit too."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ RATE: Final = 10
 LIMIT: Final = brooq.Limit("crm", fifo=True, global_concurrency=CONCURRENCY, rate_limit=f"{RATE}/s", rate_burst=5)
 MAX_BURST: Final = 6
 """The ``rate_burst``, and a tolerance for the moment at which a claim is charged."""
-DEFAULT_POOL_MEMBERS: Final = ("crm.create", "crm.update")
+SERIAL_MEMBER: Final = "crm.export"
+"""Its own limit keeps it from being claimed together with its siblings."""
+DEFAULT_POOL_MEMBERS: Final = ("crm.create", "crm.update", SERIAL_MEMBER)
 MEMBERS: Final = (*DEFAULT_POOL_MEMBERS, "crm.delete")
 KEYS: Final = (*"abcdefg", None)
 FAILURE_RATE: Final = 0.1
@@ -43,11 +45,14 @@ def add_member_jobs(engine: Engine) -> None:
 
 def register_members(queue: brooq.Queue) -> None:
     for topic in MEMBERS:
-        queue.register(topic, _call_crm, limit=LIMIT, pool="default" if topic in DEFAULT_POOL_MEMBERS else "crm")
+        pool = "default" if topic in DEFAULT_POOL_MEMBERS else "crm"
+        own_limit = 1 if topic == SERIAL_MEMBER else None
+        queue.register(topic, _call_crm, limit=LIMIT, pool=pool, global_concurrency=own_limit)
 
 
-def count_exceeded_limits(log: LeaseLog) -> int:
-    return sum([log.peak() > CONCURRENCY, log.peak(per_key=True) > 1, log.burst(RATE) > MAX_BURST])
+def count_exceeded_limits(engine: Engine) -> int:
+    log, serial = LeaseLog(engine, *MEMBERS), LeaseLog(engine, SERIAL_MEMBER)
+    return sum([log.peak() > CONCURRENCY, log.peak(per_key=True) > 1, log.burst(RATE) > MAX_BURST, serial.peak() > 1])
 
 
 def _call_crm(claim: brooq.Claim) -> None:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -31,6 +32,7 @@ RELEASES: Final = {
     "0.1.0": "972de40b6927779d86bb19f5a68362ed5487ee82",
     "0.4.0": "e8eda290007d597ed203209a074671c49bfca526",
     "0.5.0": "ccd19cc2332a3312ad28cb8d9ea113a48e09d039",
+    "0.6.0": "d3274eed187c309666a1018e6bdde29ca048fb86",
 }
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
@@ -106,6 +108,23 @@ options = {"limit": brooq.Limit("crm", global_concurrency=3)} if HAS_LIMIT else 
 def t() -> str:
     time.sleep(0.005)
     return pathlib.Path.cwd().name
+"""
+FIFO_MEMBERS: Final = """
+import pathlib, time
+
+import sqlalchemy_brooq as brooq
+
+queue = brooq.Queue(config=brooq.Config(workers=4, poll_interval="50ms"))
+options = {"limit": brooq.Limit("crm", fifo=True)} if hasattr(brooq, "Limit") else {"fifo": True}
+
+
+def sync(n: int) -> str:
+    time.sleep(0.005)
+    return pathlib.Path.cwd().name
+
+
+for topic in "abc":
+    queue.task(topic, **options)(sync)
 """
 
 
@@ -248,24 +267,46 @@ def test_waiting_jobs_run_after_an_upgrade(deployment: Deployment, empty_engine:
     deployment.check_each_job_ran_once(deployment.start_worker("new"))
 
 
-def test_concurrency_holds_while_a_task_moves_into_a_limit(engine: Engine, tmp_path: Path) -> None:
-    extract_release("0.5.0", tmp_path)
+def compete(engine: Engine, directory: Path, version: str, application: str, jobs: Callable[[], list[Job]]) -> None:
+    """Run *application* with the old *version* and with this one, adding *jobs* until each has run 200."""
+    extract_release(version, directory)
     run_sql(engine, LEASE_LOG_DDL)
     with ExitStack() as processes:
-        for name, library in [("old", tmp_path), ("new", ROOT)]:
-            (directory := tmp_path / name).mkdir()
-            (directory / "app.py").write_text(MOVING_TASK)
+        for name, library in [("old", directory), ("new", ROOT)]:
+            (cwd := directory / name).mkdir()
+            (cwd / "app.py").write_text(application)
             variables = {"DATABASE_URL": render_url(engine.url), "PYTHONPATH": str(library)}
             worker = RunningWorker(
-                "app:queue", "--listen=off", cwd=directory, stdout=None, command=(*COMMAND, "run"), **variables
+                "app:queue", "--listen=off", cwd=cwd, stdout=None, command=(*COMMAND, "run"), **variables
             )
             processes.enter_context(worker).announcement()
 
         def have_competed() -> bool:
             if count_rows(engine, "job WHERE state = 'pending'") < 100:
-                add_jobs(engine, *(Job("t") for _ in range(200)))
+                add_jobs(engine, *jobs())
             return all(count_rows(engine, f"job WHERE result = '\"{name}\"'") > 200 for name in ("old", "new"))
 
         eventually(have_competed)
+
+
+@pytest.mark.parametrize(("version", "ordered_together"), [("0.5.0", ["a", "b", "c"]), ("0.6.0", ["abc"])])
+def test_fifo_order_holds_while_two_versions_compete_for_members(
+    engine: Engine, tmp_path: Path, version: str, ordered_together: list[str]
+) -> None:
+    """Version 0.5.0 has no Limit, so it keeps only the order within each task."""
+    numbers = itertools.count()
+
+    def jobs() -> list[Job]:
+        return [Job(topic, {"n": next(numbers)}, concurrency_key=key) for topic in "cabbac" * 3 for key in "0123456789"]
+
+    compete(engine, tmp_path, version, FIFO_MEMBERS, jobs)
+
+    for topics in ordered_together:
+        log = LeaseLog(engine, *topics)
+        assert (log.reordered(), log.peak(per_key=True)) == (0, 1)
+
+
+def test_concurrency_holds_while_a_task_moves_into_a_limit(engine: Engine, tmp_path: Path) -> None:
+    compete(engine, tmp_path, "0.5.0", MOVING_TASK, lambda: [Job("t") for _ in range(200)])
 
     assert LeaseLog(engine).peak() == 3

@@ -25,6 +25,7 @@ from sqlalchemy_brooq.migrations import MigrationBlocked, migrate, online, stamp
 from sqlalchemy_brooq.worker.claiming import search
 from tests.support.catalogs import run_sql
 from tests.support.commands import RunningWorker, free_port, http_get, render_url, run_every_feature
+from tests.support.members import assert_members_run_in_order
 from tests.support.pgbouncer import PooledServer, needs_pgbouncer, pgbouncer
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows, create_probe_table
 from tests.support.waiting import assert_faster, eventually, job_row
@@ -265,6 +266,16 @@ def test_listen_falls_back_to_polling(
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
     assert_no_session_state(pooled, begin)
     assert "connected to a pooler, so it polls" in caplog.text
+
+
+def test_backlog_of_a_fifo_limit(
+    pooled: PooledServer, make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]
+) -> None:
+    begin = len(pooled.server.log.read_text())
+
+    assert_members_run_in_order(engine, [make_queue(make_engine(), wakeup="poll") for _ in range(2)])
+
+    assert_no_session_state(pooled, begin)
 
 
 def test_read_only_server_is_retried(make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]) -> None:

@@ -15,9 +15,11 @@ from sqlalchemy_brooq.worker.services import loopmonitor
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.limited_topics import after_statement, assert_stays_at, execute, wait_for_states
 from tests.support.logs import logged_events
-from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state
+from tests.support.members import assert_members_run_in_order
+from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows
 from tests.support.recording import capture_statements
 from tests.support.rows import insert_jobs
+from tests.support.shard_app import create_tenant
 from tests.support.waiting import WAIT_TIMEOUT, eventually
 from tests.worker.claiming.blocking import OVERDUE, Handlers, add
 from tests.worker.claiming.members import FIFO, StartPool, claimed, do_nothing, numbered
@@ -101,6 +103,17 @@ def test_free_keys_are_found_among_thousands_that_a_sibling_blocks(engine: Engin
 
     eventually(lambda: len(claimed(engine)) == 9, progress=lambda: len(claimed(engine)))
     assert_in_order(engine)
+
+
+@extended
+def test_shard_in_another_schema_has_its_own_order_and_locks(engine: Engine, make_queue: MakeQueue) -> None:
+    shard = create_tenant(engine)
+    add_to_each_key(engine, "a", 10)
+    execute(engine, STOPS["paused"].format("b"))
+
+    assert_members_run_in_order(shard, [make_queue(shard)])
+
+    assert (count_by_state(engine), count_rows(engine, "brooq_limit")) == ({"pending": 10}, 0)
 
 
 # Turns
