@@ -114,7 +114,8 @@ class Dispatcher(Service):
     def check_all_topics(self) -> None:
         """Like `check_for_jobs`, but also claim for the limited topics whose status has not changed.
 
-        The status stays the same when the resolver moves a blocked job that was ahead of a ready one in a FIFO key.
+        The status stays the same when the resolver moves a blocked job that was ahead of a ready one in a FIFO key, or
+        when the event loop becomes available to an async member whose siblings were claimed without it.
         """
         self._planner.search_now()
         self.check_for_jobs()

@@ -11,6 +11,7 @@ from sqlalchemy import Engine
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.worker.claiming import limits
 from sqlalchemy_brooq.worker.services import loopmonitor
 from tests.support.lease_log import LEASE_LOG_DDL, LeaseLog
 from tests.support.limited_topics import after_statement, assert_stays_at, execute, wait_for_states
@@ -126,7 +127,7 @@ def test_member_does_not_wait_for_the_keys_of_a_busy_sibling(
     add_to_each_key(engine, "a", 300)
     add(engine, "b", 3, concurrency_key=key)
 
-    start_pool(ONE_AT_A_TIME, "ab", lambda _: time.sleep(0.01))
+    start_pool(ONE_AT_A_TIME, handler=lambda _: time.sleep(0.01))
 
     eventually(lambda: claimed(engine).count("b") == 3 or len(claimed(engine)) > 30)
     assert claimed(engine)[:30].count("b") == 3
@@ -190,9 +191,11 @@ def test_stopped_member_starts_no_job_and_blocks_its_key(
     execute(engine, STOPS[stop].format(stopped))
     add_jobs(engine, *numbered(f"{stopped}c", key), *numbered("c", "other"))
 
-    start_pool(FIFO, handler=do_nothing, workers=1)
+    with capture_statements(engine) as statements:
+        start_pool(FIFO, handler=do_nothing, workers=1)
+        assert_stays_at(engine, done=1, pending=2)
 
-    assert_stays_at(engine, done=1, pending=2)
+    assert sum("picked" in statement for statement in statements) == 1  # no claim was spent on the stopped member
     brooq.resume(session, stopped)
     session.commit()
     wait_for_states(engine, done=3)
@@ -268,10 +271,12 @@ def test_overdue_member_leaves_ordinary_slots_to_its_siblings_but_not_the_spare_
     assert not LeaseLog(engine, "b").of_key("k").claims
 
 
-@pytest.mark.parametrize("members", ["ab", pytest.param("ba", marks=extended)])
+@extended
+@pytest.mark.parametrize("members", ["ab", "ba"])
 def test_async_member_starts_no_job_while_the_loop_is_blocked(
     engine: Engine,
     make_queue: MakeQueue,
+    handlers: Handlers,
     release: threading.Event,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -284,21 +289,22 @@ def test_async_member_starts_no_job_while_the_loop_is_blocked(
     async def do_nothing_async(claim: brooq.Claim) -> None: ...
 
     monkeypatch.setattr(loopmonitor.LoopMonitor, "period", 0.02)
+    monkeypatch.setattr(limits, "CHECK_INTERVAL", 0.01)  # so that the worker has seen every change of the status
     queue = make_queue(engine)
     queue.register("block", block_loop)
     for topic in members:
-        queue.register(topic, do_nothing_async if topic == "a" else do_nothing, limit=FIFO)
+        queue.register(topic, do_nothing_async if topic == "a" else handlers.block, limit=FIFO)
     add(engine, "block")
     queue.start()
     eventually(lambda: logged_events(caplog, "LoopBlocked"))
 
     add_jobs(engine, *numbered("ab"), *numbered("b", "other"))
 
-    assert_stays_at(engine, processing=1, pending=2, done=1)
+    handlers.assert_stay_at(engine, b=1)
     assert claimed(engine) == "b"
     monkeypatch.setattr(loopmonitor, "BLOCKED_AFTER", WAIT_TIMEOUT)
     release.set()
-    wait_for_states(engine, done=4)
+    handlers.wait_for(b=2)
 
 
 @extended
