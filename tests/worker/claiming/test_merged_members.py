@@ -120,7 +120,8 @@ def test_shard_in_another_schema_has_its_own_order_and_locks(engine: Engine, mak
 # Turns
 
 
-@pytest.mark.parametrize("key", ["k", pytest.param(None, marks=extended)])
+@extended
+@pytest.mark.parametrize("key", ["k", None])
 def test_member_does_not_wait_for_the_keys_of_a_busy_sibling(
     engine: Engine, start_pool: StartPool, key: str | None
 ) -> None:

@@ -84,8 +84,9 @@ def test_rate_counts_all_members(engine: Engine, start_pool: StartPool, option: 
     assert LeaseLog(engine, "a", "b").burst(15) < 2
 
 
-@pytest.mark.parametrize("pools", [["abc"], pytest.param(["ab", "c"], marks=extended)], ids=str)
-@pytest.mark.parametrize("key", ["k", pytest.param(None, marks=extended)])
+@extended
+@pytest.mark.parametrize("pools", [["abc"], ["ab", "c"]], ids=str)
+@pytest.mark.parametrize("key", ["k", None])
 def test_jobs_of_a_key_run_in_order_across_members(
     engine: Engine, start_pool: StartPool, pools: list[str], key: str | None
 ) -> None:
@@ -222,7 +223,7 @@ def test_own_limits_and_override_of_a_member_apply_in_addition(
     handlers.assert_stay_at(engine, a=1, b=1, c=5)
 
 
-@pytest.mark.parametrize("limit", [ONE_AT_A_TIME, FIFO], ids=["alone", "merged"])
+@pytest.mark.parametrize("limit", [ONE_AT_A_TIME, pytest.param(FIFO, marks=extended)], ids=["alone", "merged"])
 def test_member_waits_for_the_lock_of_its_own_topic(engine: Engine, start_pool: StartPool, limit: brooq.Limit) -> None:
     """A worker whose code has no Limit yet locks only that row."""
     add(engine, "b")
