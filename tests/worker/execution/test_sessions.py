@@ -529,6 +529,50 @@ def test_middleware_that_selects_the_scope_keeps_its_objects(engine: Engine, mak
     assert labels(engine) == ["ended", "ended"]
 
 
+@pytest.mark.extended
+def test_middleware_that_selects_the_scope_can_load_the_row_of_an_earlier_job(
+    engine: Engine, make_queue: MakeQueue, run: Run
+) -> None:
+    tenant, loaded = ContextVar[str]("tenant"), list[Entry]()
+    db = scoped_session(sessionmaker(engine, expire_on_commit=False), tenant.get)
+    queue = make_queue(engine, workers=2, options={"session_factory": db})
+
+    @queue.middleware
+    def load(claim: brooq.Claim) -> Iterator[None]:
+        tenant.set("acme")
+        loaded.append(db.get(Entry, 1) or write(db, ""))
+        yield
+
+    @queue.task
+    def append() -> None:
+        loaded[-1].label += "x"
+        db.commit()
+
+    run(queue, append.job(), append.job())
+
+    assert labels(engine) == ["xx"]
+
+
+@pytest.mark.extended
+def test_objects_of_the_context_that_starts_the_worker_stay_attached(
+    engine: Engine, make_queue: MakeQueue, run: Run
+) -> None:
+    app, queue = Flask("shop"), make_queue(engine, workers=2)
+    app.config["SQLALCHEMY_DATABASE_URI"] = engine.url
+    db = SQLAlchemy(app, engine_options={"poolclass": NullPool}, session_options={"expire_on_commit": False})
+    init_app(queue, app, db)
+    queue.register("t", lambda _: None)
+
+    with app.app_context():
+        entry = write(db.session, "old")
+        db.session.commit()
+        run(queue, brooq.Job("t"), brooq.Job("t"))
+        entry.label = "new"
+        db.session.commit()
+
+    assert labels(engine) == ["new"]
+
+
 # Steps
 
 
