@@ -110,9 +110,10 @@ def test_job_for_the_spare_slot_leaves_a_slot_that_is_freed_during_its_claim() -
     assert worker.run(2)["email"] == 6
 
 
-def test_other_tasks_prefetch_while_an_overdue_task_has_no_job() -> None:
+@pytest.mark.parametrize("later", [[], [Arrivals("email", priority=-1, at=0.35)]], ids=["no job", "less urgent jobs"])
+def test_other_tasks_prefetch_while_an_overdue_task_is_due_no_slot(later: list[Arrivals]) -> None:
     tasks = [Task("email", slow_jobs=FIRST, timeout=0.2), Task("quick", SHORT)]
-    worker = simulate(2, tasks, Arrivals("email", 1), Arrivals("quick", at=0.3), prefetch=10)
+    worker = simulate(2, tasks, Arrivals("email", 1), Arrivals("quick", at=0.3), *later, prefetch=10)
 
     worker.run(0.6)
 
