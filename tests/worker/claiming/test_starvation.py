@@ -81,7 +81,7 @@ def test_slow_task_holds_its_share_beside_short_jobs_with_limits(limits: dict[st
     ],
     ids=["local", "shared global", "global", "shared local"],
 )
-def test_lower_priority_gets_only_the_slots_that_urgent_tasks_cannot_use(limit: Callable[[str], dict[str, Any]]) -> None:
+def test_lower_priority_gets_only_the_slots_that_urgent_tasks_leave(limit: Callable[[str], dict[str, Any]]) -> None:
     tasks = [*(Task(topic, SHORT, **limit(topic)) for topic in "abc"), Task("report", 10)]
     worker = simulate(8, tasks, *(Arrivals(topic, priority=1) for topic in "abc"), Arrivals("report", at=0.2))
 
