@@ -9,7 +9,7 @@ Bounded passing
     gained more slot time during the wait than the waiting task can owe.
 
 No wait beside an empty slot
-    A backlog that is due one of the empty slots, whatever it owes, gets it within `STATEMENTS_PER_TOPIC`.
+    A backlog that is due one of the empty slots, whatever it owes, gets it within `STATEMENTS_PER_BACKLOG`.
 
 Safety
     Slots and limits are never exceeded. The spare slot is used only beside an overdue handler, and no task holds it
@@ -38,8 +38,11 @@ SLOT_TIME_TOLERANCE: Final = 0.5
 """Seconds. The worker also charges the time for which a slot is empty after a job, which is not counted here."""
 MAX_OVERDUE_DEBT: Final = 3.0
 """Seconds for which a task with an overdue job may lose ties. By slot time alone, that job would excuse any wait."""
-STATEMENTS_PER_TOPIC: Final = 6
-"""Each other topic may have its turn first, with a search, a status check, its outcomes and its claim."""
+STATEMENTS_PER_BACKLOG: Final = 6
+"""Each other backlog may have its turn first, with a search, a status check, its outcomes and its claim.
+
+A topic with jobs of two priorities has two backlogs, which are claimed separately.
+"""
 REFILL_TIME: Final = 0.05
 """Seconds for which a worker lets the tokens of a high rate accrue, so that not every token costs a claim."""
 
@@ -185,7 +188,7 @@ class Properties:
         return is_sibling and other.priority > backlog.priority
 
     def _max_wait(self, topic: str) -> float:
-        seconds = STATEMENTS_PER_TOPIC * len(self._tasks) * self._workload.statement_time
+        seconds = STATEMENTS_PER_BACKLOG * len(self._ready) * self._workload.statement_time
         return seconds + REFILL_TIME if any(limit.has_rate for limit in self._limits[topic]) else seconds
 
     def _is_due_empty_slot(self, backlog: Backlog, startable: Mapping[Backlog, int]) -> bool:
