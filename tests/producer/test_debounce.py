@@ -69,6 +69,25 @@ def test_debounced_job_has_its_place_in_the_fifo_order(session: Session, key: st
 
 
 @pytest.mark.extended
+def test_duplicate_does_not_bring_forward_a_job_of_its_long_transaction(session: Session) -> None:
+    session.execute(text("SELECT pg_sleep(0.1)"))
+
+    for _ in range(2):
+        brooq.enqueue(session, Job("t", debounce_key="d", delay="50ms", max_delay="50ms"))
+
+    assert session.scalar(text("SELECT available_at >= now() + interval '150 ms' FROM job"))
+
+
+@pytest.mark.extended
+def test_available_at_postpones_a_job_of_the_same_transaction(session: Session) -> None:
+    for year in (2100, 2101):
+        session.add(Job("t", debounce_key="d", available_at=datetime(year, 1, 1, tzinfo=UTC)))
+        session.flush()
+
+    assert session.scalar(select(Job.available_at)) == datetime(2101, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.extended
 def test_available_at_has_no_default_limit(engine: Engine) -> None:
     commit(engine, debounced_job())
     later = datetime(2100, 1, 1, tzinfo=UTC)

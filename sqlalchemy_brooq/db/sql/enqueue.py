@@ -115,7 +115,7 @@ class _DebouncingInsert(CachedInsert):
         # Without a concurrency key, created_at is the start of a transaction, which may be older than max_delay.
         in_same_transaction = JOB.c.created_at == self.excluded.created_at
         latest = func.greatest(_add(JOB.c.created_at, _MAX_DELAY), sa.case((in_same_transaction, JOB.c.available_at)))
-        changes["available_at"] = func.least(changes["available_at"], latest)
+        changes["available_at"] = func.least(changes["available_at"], sa.case((_MAX_DELAY.is_not(None), latest)))
         key = [JOB.c.topic, JOB.c.debounce_key]
         return self.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes)
 
