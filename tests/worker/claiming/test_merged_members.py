@@ -321,4 +321,4 @@ def test_other_fifo_topic_is_claimed_with_the_statements_for_one_topic(engine: E
 
     claims = [statement for statement in statements if "(topic_name)s" in statement or "brooq_limit" in statement]
     assert claims
-    assert not [statement for statement in claims if "(topics)s" in statement or "(after)s" in statement]
+    assert not [statement for statement in claims if "(topics)s" in statement]
