@@ -43,7 +43,7 @@ ARGUMENTS: Final = ("name", "topic", "payload", "priority", "paused", "headers",
 _TIMESTAMP: Final = sa.DateTime(timezone=True)
 _PRESENT: Final = func.statement_timestamp()  # in a long transaction, now() is in the past
 
-Declaration = Mapping[str, Any]
+ScheduleDeclaration = Mapping[str, Any]
 """The column values of a schedule that is declared in code, with JSON as text, and their ``fingerprint``."""
 
 
@@ -234,7 +234,7 @@ def restart(connection: Connection, name: str) -> None:
     connection.execute(sa.update(SCHEDULE).filter_by(name=name).values(values))
 
 
-def to_declaration(schedule: Schedule) -> Declaration:
+def to_declaration(schedule: Schedule) -> ScheduleDeclaration:
     """Return the column values of a *schedule* that is declared in code, with a fingerprint that changes with them."""
     values = {column: getattr(schedule, column) for column in ARGUMENTS} | {"job_options": schedule._job_options or {}}  # noqa: SLF001
     fingerprint = hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:16]

@@ -67,7 +67,7 @@ class Traffic:
         return sum(counts) / ((self.as_of - self.throughput.bucket_starts[-len(counts)]) / MINUTE)
 
 
-class Backlog:
+class BacklogForecast:
     """The rates at which the jobs of *topics* are enqueued and finished, and a forecast for their ready jobs.
 
     Attributes:

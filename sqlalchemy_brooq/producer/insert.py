@@ -57,7 +57,7 @@ MAX_TRIES: Final = 50
 COPY_THRESHOLD: Final = 100
 """The number of rows at which COPY, including its savepoint, becomes faster than INSERT."""
 DEFAULT_MAX_AGE: Final = timedelta(seconds=1)
-"""The age at which a debounced job without a ``delay`` or ``max_delay`` counts as overdue."""
+"""The age at which a debounced job without a ``delay`` or ``max_delay`` counts as late."""
 _MAX_STATEMENT_ROWS: Final = 1_000
 _MAX_STATEMENT_CHARS: Final = 2**20
 _EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(BASIC_COLUMNS)
@@ -457,7 +457,7 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
     """Insert *row*, or update the waiting job that has its debounce key.
 
     Workers skip a locked job, so producers that update it in turns could keep it from ever running. If the job is
-    overdue and another producer has locked it, the update therefore also clears its key. The job can then run after
+    late and another producer has locked it, the update therefore also clears its key. The job can then run after
     the commit, and the next producer creates a new one.
 
     Returns:
@@ -480,7 +480,7 @@ def _debounce(connection: Connection, row: InsertParams) -> dict[UUID, InsertRes
 
 
 def _clear_debounce_key(connection: Connection, job_id: UUID) -> bool:
-    """Remove the debounce key of an overdue job, so that producers stop locking it. Return whether this was done.
+    """Remove the debounce key of a late job, so that producers stop locking it. Return whether this was done.
 
     The job keeps its key if its topic is paused, because it could not run anyway.
     """

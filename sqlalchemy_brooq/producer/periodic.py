@@ -24,7 +24,13 @@ from sqlalchemy_brooq.errors import BrooqError
 from sqlalchemy_brooq.models import Job, without_enqueue_hooks
 from sqlalchemy_brooq.producer.insert import InsertParams, insert_transient, prepare
 from sqlalchemy_brooq.producer.notify import JobChanges
-from sqlalchemy_brooq.schedules import EDIT_REASON, Declaration, log_dropped_ticks, require_one_timing, validate_column
+from sqlalchemy_brooq.schedules import (
+    EDIT_REASON,
+    ScheduleDeclaration,
+    log_dropped_ticks,
+    require_one_timing,
+    validate_column,
+)
 from sqlalchemy_brooq.util.durations import format_duration
 from sqlalchemy_brooq.util.log import LogEvent, log
 from sqlalchemy_brooq.util.ticks import Ticks
@@ -47,7 +53,7 @@ class Plan(NamedTuple):
     """The log level and the text of each reason why ticks get no job."""
 
 
-def declaration_parameters(declarations: Sequence[Declaration]) -> dict[str, list[Any]]:
+def declaration_parameters(declarations: Sequence[ScheduleDeclaration]) -> dict[str, list[Any]]:
     """Return the parameters of the statements that write *declarations*, of which there must be at least one."""
     return {f"given_{key}": [declaration[key] for declaration in declarations] for key in declarations[0]}
 

@@ -20,9 +20,9 @@ from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.producer import periodic
 from sqlalchemy_brooq.producer.notify import JobChanges
 from sqlalchemy_brooq.producer.orm.binds import get_connection
-from sqlalchemy_brooq.schedules import Declaration
+from sqlalchemy_brooq.schedules import ScheduleDeclaration
 
-declared: Final[WeakKeyDictionary[Session | Connection, Mapping[str, Declaration]]] = WeakKeyDictionary()
+declared: Final[WeakKeyDictionary[Session | Connection, Mapping[str, ScheduleDeclaration]]] = WeakKeyDictionary()
 """The declared schedules of the queue, for each session that `rolled_back` has created for that queue."""
 _skipped: Final[WeakKeyDictionary[Session | Connection, timedelta]] = WeakKeyDictionary()
 """By session, the time that `advance` has skipped since the last `drain`.
@@ -38,7 +38,7 @@ def fire_skipped(target: Session | Connection, connection: Connection, duration:
     _fire(connection, sql.lock_all(), [], duration)
 
 
-def fire_due(target: Session | Connection, declarations: Mapping[str, Declaration]) -> None:
+def fire_due(target: Session | Connection, declarations: Mapping[str, ScheduleDeclaration]) -> None:
     """Write *declarations* and fire the schedules that are due, like a worker that starts."""
     connection = get_connection(target)
     skipped = _skipped.pop(target, timedelta(0))
@@ -51,7 +51,7 @@ def fire_due(target: Session | Connection, declarations: Mapping[str, Declaratio
         raise
 
 
-def _declare(connection: Connection, declarations: Mapping[str, Declaration]) -> list[str]:
+def _declare(connection: Connection, declarations: Mapping[str, ScheduleDeclaration]) -> list[str]:
     """Write *declarations*, and return the names of those that had no row."""
     if not declarations:
         return []

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final, TypeAlias
 
-from sqlalchemy_brooq.admin.backlog import MINUTE, Backlog
+from sqlalchemy_brooq.admin.backlog import MINUTE, BacklogForecast
 from sqlalchemy_brooq.admin.durations import Durations
 from sqlalchemy_brooq.admin.stats import Throughput
 from sqlalchemy_brooq.web.formatting import format_duration, format_time
@@ -54,7 +54,7 @@ class Chart:
 class BacklogChart:
     """Enqueued jobs as a line, over finished jobs as bars. The backlog has grown where the line is above the bars."""
 
-    def __init__(self, backlog: Backlog) -> None:
+    def __init__(self, backlog: BacklogForecast) -> None:
         labels = [_format_interval(start, start + MINUTE) for start in backlog.minutes]
         self.buckets = list(zip(labels, backlog.enqueued, backlog.finished, strict=True))
         self.maximum = round_up_axis(max(*backlog.enqueued, *backlog.finished))

@@ -469,13 +469,13 @@ def _backlog_context(count_topics: Callable[[], list[stats.TopicOverview]]) -> d
     backend = current_backend()
     stalls = _catch_timeout(backend.find_stalls)
 
-    def forecast() -> backlog.Backlog:
+    def forecast() -> backlog.BacklogForecast:
         traffic, topics = backend.get_traffic(), count_topics()
         if not isinstance(stalls, Stalls):
-            return backlog.Backlog(traffic, topics)
+            return backlog.BacklogForecast(traffic, topics)
         unclaimed = {each.topic for each in topics if each.ready and stalls.is_unclaimed(each.topic)}
         blocked = {*stalls.occupying, *(key.topic for key in stalls.blocked_keys)}
-        return backlog.Backlog(traffic, topics, unclaimed, blocked)
+        return backlog.BacklogForecast(traffic, topics, unclaimed, blocked)
 
     return {"stalls": stalls, "backlog": _catch_timeout(forecast), "max_age": backend.get_max_age()}
 

@@ -27,7 +27,7 @@ FAILURE_THRESHOLD: Final = 3
 REPEAT_LOG_EVERY: Final = 5
 """One in this many consecutive failures with the same error is logged, so that an outage does not flood the log."""
 MAX_LATENESS: Final = 5.0
-"""Seconds that an iteration may be overdue before the service is unhealthy."""
+"""Seconds that an iteration may be late before the service is unhealthy."""
 SHARED: Final = "shared"
 """The name of the connection for all short, occasional work. The dispatcher and the heartbeat have their own."""
 TRANSACTION_TIMEOUT: Final = 10.0
@@ -229,7 +229,7 @@ class ServiceHealth:
     age: float
     """Seconds since the last successful iteration."""
     healthy: bool
-    """False after three consecutive failures, if an iteration is overdue, or if the thread has exited."""
+    """False after three consecutive failures, if an iteration is late, or if the thread has exited."""
 
 
 class WorkerConnections:

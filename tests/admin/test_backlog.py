@@ -9,7 +9,7 @@ from uuid import UUID
 
 import pytest
 
-from sqlalchemy_brooq.admin.backlog import MINUTE, MINUTES, Backlog, Traffic
+from sqlalchemy_brooq.admin.backlog import MINUTE, MINUTES, BacklogForecast, Traffic
 from sqlalchemy_brooq.admin.stats import Series, Throughput, TopicOverview
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -18,7 +18,7 @@ DONE = (60, 60, 60, 60, 30)
 
 def make_backlog(
     enqueued: Sequence[int] = (), done: Sequence[int] = DONE, canceled: Sequence[int] = (), **counts: Any
-) -> Backlog:
+) -> BacklogForecast:
     """Return a backlog of 1,200 jobs. Each series ends with the current minute, half of which has passed."""
 
     def pad(series: Sequence[int]) -> list[int]:
@@ -27,7 +27,7 @@ def make_backlog(
     starts = [START + MINUTE * n for n in range(MINUTES)]
     hour = Throughput(60, starts, {"t": Series(pad(done), pad(()), pad(canceled))})
     traffic = Traffic(hour, {"t": pad(enqueued)}, is_estimated=False, as_of=starts[-1] + MINUTE / 2)
-    return Backlog(traffic, [TopicOverview("t", ready=1_200, oldest_ready_seconds=300, **counts)])
+    return BacklogForecast(traffic, [TopicOverview("t", ready=1_200, oldest_ready_seconds=300, **counts)])
 
 
 @pytest.mark.parametrize(

@@ -266,15 +266,15 @@ def enqueue_behind_another_producer(engine: Engine, **options: Any) -> None:
         ("starved", {"delay": "1s", "max_delay": "1m"}),
         pytest.param("starved", {"delay": "1s"}, marks=pytest.mark.extended),
         pytest.param("starved", {}, marks=pytest.mark.extended),
-        pytest.param("not overdue", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
-        pytest.param("not overdue", {}, marks=pytest.mark.extended),
+        pytest.param("not late", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
+        pytest.param("not late", {}, marks=pytest.mark.extended),
         ("not locked", {"delay": "1s"}),
         pytest.param("paused", {"delay": "1s", "max_delay": "1m"}, marks=pytest.mark.extended),
     ],
 )
 def test_only_starved_job_gives_up_its_key(engine: Engine, session: Session, options: Any, case: str) -> None:
     add_jobs(engine, Job("t", debounce_key="k", **options))
-    run_sql(engine, f"UPDATE job SET created_at = now() {'+' if case == 'not overdue' else '-'} interval '1 hour'")
+    run_sql(engine, f"UPDATE job SET created_at = now() {'+' if case == 'not late' else '-'} interval '1 hour'")
     if case == "paused":
         brooq.pause(session, "t")
         session.commit()

@@ -122,21 +122,21 @@ class _DebouncingInsert(CachedInsert):
 
 @cache
 def find_starved_job() -> Executable:
-    """Select the id of the waiting job with a debounce key, if it is overdue and another transaction has locked it.
+    """Select the id of the waiting job with a debounce key, if it is late and another transaction has locked it.
 
     Workers skip locked jobs, so producers that keep updating such a job in turns could keep it from ever running.
-    Parameters: ``topic``; ``debounce_key``; and ``max_age``, the interval after which the job is overdue.
+    Parameters: ``topic``; ``debounce_key``; and ``max_age``, the interval after which the job is late.
     """
-    is_overdue = (
+    is_late = (
         _has_isolation("read committed"),  # at a stricter level, concurrent updates fail instead of queuing up
         JOB.c.topic == _parameter("topic"),
         JOB.c.debounce_key == _parameter("debounce_key"),
         DEBOUNCING,
         _add(JOB.c.created_at, cast(bind("max_age", type_=sa.Interval), sa.Interval)) <= _STATEMENT_TIME,
     )
-    overdue = select(JOB.c.id).where(*is_overdue)
-    unlocked = overdue.with_for_update(skip_locked=True, key_share=True).cte("unlocked")
-    return overdue.where(~sa.exists(select(unlocked.c.id)))
+    late = select(JOB.c.id).where(*is_late)
+    unlocked = late.with_for_update(skip_locked=True, key_share=True).cte("unlocked")
+    return late.where(~sa.exists(select(unlocked.c.id)))
 
 
 @cache

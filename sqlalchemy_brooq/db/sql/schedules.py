@@ -103,7 +103,7 @@ def set_columns(name: str, **values: object) -> Executable:
     return update(SCHEDULE).filter_by(name=name).values(values)
 
 
-# Declaring. The parameters are an array ``given_*`` for each key of a `Declaration`.
+# Declaring. The parameters are an array ``given_*`` for each key of a `ScheduleDeclaration`.
 
 
 def _declared_values() -> tuple[dict[str, Any], ColumnElement[str]]:

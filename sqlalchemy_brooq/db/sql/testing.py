@@ -82,14 +82,14 @@ def expire_lease() -> Executable:
     )
 
 
-def expire_overdue_jobs() -> Executable:
+def expire_jobs_without_lifetime() -> Executable:
     """Let the test's waiting jobs that were enqueued with an ``expires`` of zero expire now.
 
     Their ``expires_at`` is the time of the statement that enqueued them. That would otherwise stay in the future,
     because ``now()`` stands still in a test's transaction.
     """
-    is_overdue = JOB.c.expires_at > func.now(), JOB.c.expires_at <= JOB.c.updated_at
-    jobs = update_keeping_timestamp(skip_locked(leaving(Event.CLAIMED), *is_overdue, NOT_OLDER))
+    has_no_lifetime = JOB.c.expires_at > func.now(), JOB.c.expires_at <= JOB.c.updated_at
+    jobs = update_keeping_timestamp(skip_locked(leaving(Event.CLAIMED), *has_no_lifetime, NOT_OLDER))
     return jobs.values(expires_at=func.now())
 
 

@@ -27,11 +27,11 @@ from sqlalchemy_brooq.worker.service import Service
 from sqlalchemy_brooq.worker.store import (
     LOCKED_RETRY_DELAY,
     ChunkRejected,
+    ClaimableTopic,
     ClaimRequest,
     DispatchResult,
     JobStore,
     Settlement,
-    TopicLimits,
 )
 
 SETTLE_DELAY: Final = 0.1
@@ -195,7 +195,7 @@ class Dispatcher(Service):
         self._announce(written)
         return result.claims
 
-    def _report_missing_keys(self, topic: TopicLimits, claims: Sequence[Claim]) -> None:
+    def _report_missing_keys(self, topic: ClaimableTopic, claims: Sequence[Claim]) -> None:
         for claim in claims:
             if self.handlers[claim.topic].declares_key and topic.has_no_key(claim.id):
                 self._tracker.reporter.key_missing(claim)

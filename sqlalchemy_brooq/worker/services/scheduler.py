@@ -9,7 +9,7 @@ from typing import Final
 
 from sqlalchemy_brooq.db.sql import schedules as sql
 from sqlalchemy_brooq.producer import notify, periodic
-from sqlalchemy_brooq.schedules import DECLARATION_TTL, Declaration
+from sqlalchemy_brooq.schedules import DECLARATION_TTL, ScheduleDeclaration
 from sqlalchemy_brooq.worker.service import TRANSACTION_TIMEOUT, Service, ServiceConnection
 
 CHECK_INTERVAL: Final = 1.0
@@ -36,7 +36,12 @@ class Scheduler(Service):
     period = CHECK_INTERVAL + TRANSACTION_TIMEOUT
 
     def __init__(
-        self, connection: ServiceConnection, declarations: Mapping[str, Declaration], *, burst: bool, enabled: bool
+        self,
+        connection: ServiceConnection,
+        declarations: Mapping[str, ScheduleDeclaration],
+        *,
+        burst: bool,
+        enabled: bool,
     ) -> None:
         super().__init__()
         self._connection = connection

@@ -64,9 +64,9 @@ def test_scheduled_job_is_not_notified(enqueue: Enqueue, notifications: Notifica
     enqueue(Job("delayed", delay="1m"))
     enqueue(Job("scheduled", available_at=datetime.now(UTC) + timedelta(minutes=1)))
     enqueue(Job("soon", delay="10ms"))
-    enqueue(Job("overdue", available_at=datetime.now(UTC)))
+    enqueue(Job("due", available_at=datetime.now(UTC)))
 
-    assert notifications() == ["soon", "overdue"]
+    assert notifications() == ["soon", "due"]
 
 
 def test_channel_is_that_of_the_schema(engine: Engine) -> None:

@@ -17,12 +17,12 @@ from sqlalchemy_brooq.states import PRIORITIES
 from sqlalchemy_brooq.worker.store import (
     START,
     Backlog,
+    ClaimableTopic,
     ClaimRequest,
     Cursor,
     DispatchResult,
     SearchResult,
     Settlement,
-    TopicLimits,
 )
 from tests.worker.claiming.simulation.clock import Clock
 from tests.worker.claiming.simulation.properties import Properties
@@ -81,7 +81,7 @@ class JobTable:
         self.properties.on_found(backlog for backlog in found if backlog.topic not in self._limited)
         return SearchResult(found, (), as_of, self._workload.statement_time / 4, {})
 
-    def topic_statuses(self, topics: Collection[TopicLimits]) -> list[SimpleNamespace]:
+    def topic_statuses(self, topics: Collection[ClaimableTopic]) -> list[SimpleNamespace]:
         with_jobs = {backlog.topic for backlog, jobs in self._ready.items() if jobs}
         statuses = [
             SimpleNamespace(
@@ -126,7 +126,7 @@ class JobTable:
             self._clock.sleep(seconds)
             raise ConnectionError
 
-    def _claim_limited(self, topic: TopicLimits, want: int) -> Sequence[Claim]:
+    def _claim_limited(self, topic: ClaimableTopic, want: int) -> Sequence[Claim]:
         def write(ids: list[UUID]) -> Any:
             backlogs = [Backlog(priority, topic.name) for priority in reversed(PRIORITIES)]
             selected = {each: [job for job in self._peek(each, len(ids)) if job[1] in ids] for each in backlogs}
