@@ -237,7 +237,7 @@ def test_no_job_is_lost_in_an_upgrade(deployment: Deployment, empty_engine: Engi
     deployment.check_each_job_ran_once(new)
 
 
-@pytest.mark.parametrize("deployment", ["0.5.0"], indirect=True)
+@pytest.mark.parametrize("deployment", ["0.5.0", "0.6.0"], indirect=True)
 def test_previous_version_runs_beside_this_one_without_a_migration(
     deployment: Deployment, empty_engine: Engine
 ) -> None:
