@@ -13,6 +13,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
+from sqlalchemy_brooq.producer.insert import COPY_THRESHOLD
 from tests.support.catalogs import run_sql
 from tests.support.entry_points import EntryPoint, via_add
 from tests.support.producer_app import debounced_job
@@ -69,13 +70,41 @@ def test_debounced_job_has_its_place_in_the_fifo_order(session: Session, key: st
 
 
 @pytest.mark.extended
-def test_duplicate_does_not_bring_forward_a_job_of_its_long_transaction(session: Session) -> None:
-    session.execute(text("SELECT pg_sleep(0.1)"))
+@pytest.mark.parametrize("isolation_level", ["READ COMMITTED", "AUTOCOMMIT"])
+@pytest.mark.parametrize("is_one_call", [False, True])
+def test_bulk_jobs_stay_behind_debounced_jobs(engine: Engine, isolation_level: str, is_one_call: bool) -> None:
+    first = [Job("t", 0), Job("t", 1, debounce_key="z"), Job("t", 2, debounce_key="a")]
+    rest = [Job("t", n) for n in range(3, 3 + COPY_THRESHOLD)]
+
+    with engine.execution_options(isolation_level=isolation_level).begin() as connection:
+        for jobs in [first + rest] if is_one_call else [first, rest]:
+            brooq.enqueue_many(connection, jobs)
+
+        order = connection.scalars(select(Job.payload).order_by(Job.created_at, Job.id)).all()
+    assert order == list(range(3 + COPY_THRESHOLD))
+
+
+@pytest.mark.extended
+def test_job_from_a_flush_listener_stays_behind_a_debounced_job(session: Session) -> None:
+    first = Job("t", 0, debounce_key="d")
+    brooq.enqueue(session, first)
+    event.listen(session, "before_flush", lambda *_: brooq.enqueue(session, Job("t", 1)), once=True)
+
+    first.priority = 1
+    session.flush()
+
+    assert list(session.scalars(select(Job.payload).order_by(Job.created_at, Job.id))) == [0, 1]
+
+
+@pytest.mark.extended
+def test_max_delay_does_not_count_from_the_start_of_the_transaction(session: Session) -> None:
+    began_at = session.scalar(text("SELECT now() FROM pg_sleep(0.1)"))
 
     for _ in range(2):
         brooq.enqueue(session, Job("t", debounce_key="d", delay="50ms", max_delay="50ms"))
+        session.commit()
 
-    assert session.scalar(text("SELECT available_at >= now() + interval '150 ms' FROM job"))
+    assert session.scalar(select(Job.available_at)) >= began_at + timedelta(milliseconds=150)
 
 
 @pytest.mark.extended
