@@ -165,7 +165,7 @@ def _verdict(trend: Trend, before: float | None, after: float | None) -> str:
     if trend.tolerance is None or not before or after is None:
         return ""
     growth = after / before - 1
-    return f"{'level' if growth <= trend.tolerance else '**growing**'} ({growth:+.0%})"
+    return f"{'level' if growth <= trend.tolerance else '**growing**'} ({growth:+z.0%})"
 
 
 def _percentiles(latencies: Sequence[float]) -> tuple[float | None, float | None]:
