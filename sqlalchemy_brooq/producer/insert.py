@@ -11,9 +11,8 @@ from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, NamedTuple
 from uuid import UUID
-from weakref import WeakSet
 
-from sqlalchemy import Column, Connection, Executable, Transaction
+from sqlalchemy import Column, Connection, Executable
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import Mapper
 from sqlalchemy.orm.attributes import instance_state
@@ -65,9 +64,6 @@ _EXTRA_COLUMNS: Final = frozenset(JOB.c.keys()).difference(BASIC_COLUMNS)
 CONFLICT_HINT: Final = f"after {MAX_TRIES} tries; check for triggers, custom unique indexes and concurrent deletes"
 
 _MIN_SCHEDULED_DELAY: Final = timedelta(seconds=1)
-
-_debouncing_transactions: Final[WeakSet[Transaction]] = WeakSet()
-"""The transactions that have enqueued a debounced job without a concurrency key."""
 
 
 class InsertParams(NamedTuple):
@@ -160,7 +156,7 @@ def insert_with_ancestors(
         SchemaMismatch: A table or column is missing.
     """
     try:
-        rows = _keep_behind_debounced(connection, validate_with_ancestors(connection, rows))
+        rows = validate_with_ancestors(connection, rows)
         if _has_children(rows):
             results = _insert_parents_first(connection, rows, options)
             changes.wakes_resolver = True
@@ -169,8 +165,6 @@ def insert_with_ancestors(
     except DBAPIError as error:
         raise_if_outdated(connection, error)
         raise
-    if _has_debounced_job(rows) and (transaction := connection.get_transaction()):
-        _debouncing_transactions.add(transaction)
     shards.record_location(connection, (row.job for row in rows))
     inserted = list(zip(rows, results, strict=True))
     for row, result in inserted:
@@ -253,7 +247,7 @@ def _insert_in_lock_order(
 
 def insert_transient(connection: Connection, rows: Sequence[InsertParams], changes: JobChanges) -> list[Enqueued]:
     """Insert jobs without adding them to a session, and set their ``id`` and ``created``. Use COPY where possible."""
-    copied = _try_copy(connection, _keep_behind_debounced(connection, rows))
+    copied = _try_copy(connection, rows)
     inserted = insert_with_ancestors(connection, [row for row in rows if row.job not in copied], changes)
     shards.record_location(connection, copied)
     for row in copied.values():
@@ -347,27 +341,6 @@ def _insert_and_lock_parents(
 def _lock_order(row: InsertParams) -> tuple[str, ...]:
     """Return the sort key for inserting: rows without a conflict key first, then by topic, key and kind of key."""
     return (conflict_key(row.job) or ()) if row.extra else ()
-
-
-def follows_debounced_job(connection: Connection) -> bool:
-    """Return whether the transaction has enqueued a debounced job, which later jobs must not overtake."""
-    return connection.get_transaction() in _debouncing_transactions
-
-
-def _has_debounced_job(rows: Sequence[InsertParams]) -> bool:
-    return any("debounce_key" in row.extra and row.extra.get("concurrency_key") is None for row in rows)
-
-
-def _keep_behind_debounced(connection: Connection, rows: Sequence[InsertParams]) -> Sequence[InsertParams]:
-    """Return *rows*, with a concurrency key of NULL if they include or follow a debounced job without a key.
-
-    The ``created_at`` of a debounced job is the time of its statement, from which ``max_delay`` counts. Later jobs
-    would get the start of the transaction, and overtake it in a FIFO topic. A row that names a concurrency key, even
-    NULL, gets the time of its statement too.
-    """
-    if not (follows_debounced_job(connection) or _has_debounced_job(rows)):
-        return rows
-    return [row._replace(extra={"concurrency_key": None, **row.extra}) for row in rows]
 
 
 def _assign_fifo_order(connection: Connection, rows: list[InsertParams]) -> list[InsertParams]:

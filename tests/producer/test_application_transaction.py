@@ -167,7 +167,8 @@ def test_referenced_key_is_written_before_flush(shop: Engine, session: Session, 
 
 @pytest.mark.extended
 def test_flush_listeners_find_keyed_job_written(shop: Engine, session: Session) -> None:
-    first, other = Job("t", 1, concurrency_key="c", idempotency_key="k"), Job("other", 3, debounce_key="k")
+    first = Job("t", 1, concurrency_key="c", idempotency_key="k")
+    other = Job("other", 3, concurrency_key="d", debounce_key="k")
     event.listen(Order, "after_insert", lambda *_: brooq.enqueue(session, Job("t", 2, concurrency_key="c")), once=True)
     listen_once(session, "after_flush", lambda: session.execute(insert(Entry).values(job_id=other.id)).close())
     session.add_all([Order(), first, other])

@@ -70,13 +70,12 @@ def test_debounced_job_has_its_place_in_the_fifo_order(session: Session, key: st
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("isolation_level", ["READ COMMITTED", "AUTOCOMMIT"])
 @pytest.mark.parametrize("is_one_call", [False, True])
-def test_bulk_jobs_stay_behind_debounced_jobs(engine: Engine, isolation_level: str, is_one_call: bool) -> None:
+def test_bulk_jobs_stay_behind_debounced_jobs(engine: Engine, is_one_call: bool) -> None:
     first = [Job("t", 0), Job("t", 1, debounce_key="z"), Job("t", 2, debounce_key="a")]
     rest = [Job("t", n) for n in range(3, 3 + COPY_THRESHOLD)]
 
-    with engine.execution_options(isolation_level=isolation_level).begin() as connection:
+    with engine.begin() as connection:
         for jobs in [first + rest] if is_one_call else [first, rest]:
             brooq.enqueue_many(connection, jobs)
 
@@ -97,12 +96,35 @@ def test_job_from_a_flush_listener_stays_behind_a_debounced_job(session: Session
 
 
 @pytest.mark.extended
-def test_max_delay_does_not_count_from_the_start_of_the_transaction(session: Session) -> None:
+def test_job_from_a_flush_listener_stays_behind_the_jobs_of_that_flush(session: Session) -> None:
+    first = Job("t", 0)
+    brooq.enqueue(session, first)
+    first.priority = 1  # with another change, the jobs are inserted at the end of the flush
+    session.add_all([Job("t", 1), Job("t", 2, debounce_key="d")])
+    event.listen(session, "before_flush", lambda *_: session.add(Job("t", 3)), once=True)
+
+    session.flush()
+
+    assert list(session.scalars(select(Job.payload).order_by(Job.created_at, Job.id))) == [0, 1, 2, 3]
+
+
+@pytest.mark.extended
+def test_debounced_job_does_not_reorder_the_other_jobs_of_its_transaction(engine: Engine) -> None:
+    with Session(engine, autoflush=False) as session:
+        brooq.enqueue(session, Job("other", 0, debounce_key="d"))
+        session.add(Job("t", 1))
+        brooq.enqueue(session, Job("t", 2))
+        session.flush()
+
+        assert list(session.scalars(select(Job.payload).order_by(Job.created_at, Job.id))) == [0, 1, 2]
+
+
+@pytest.mark.extended
+def test_duplicate_does_not_bring_forward_a_job_of_its_long_transaction(session: Session) -> None:
     began_at = session.scalar(text("SELECT now() FROM pg_sleep(0.1)"))
 
     for _ in range(2):
         brooq.enqueue(session, Job("t", debounce_key="d", delay="50ms", max_delay="50ms"))
-        session.commit()
 
     assert session.scalar(select(Job.available_at)) >= began_at + timedelta(milliseconds=150)
 

@@ -112,7 +112,10 @@ class _DebouncingInsert(CachedInsert):
 
     def with_conflict_clause(self) -> postgresql.Insert:
         changes: dict[str, Any] = {name: self.excluded[name] for name in DEBOUNCED_COLUMNS}
-        changes["available_at"] = func.least(changes["available_at"], _add(JOB.c.created_at, _MAX_DELAY))
+        # Without a concurrency key, created_at is the start of a transaction, which may be older than max_delay.
+        in_same_transaction = JOB.c.created_at == self.excluded.created_at
+        latest = func.greatest(_add(JOB.c.created_at, _MAX_DELAY), sa.case((in_same_transaction, JOB.c.available_at)))
+        changes["available_at"] = func.least(changes["available_at"], sa.case((_MAX_DELAY.is_not(None), latest)))
         key = [JOB.c.topic, JOB.c.debounce_key]
         return self.on_conflict_do_update(index_elements=key, index_where=DEBOUNCING, set_=changes)
 
@@ -358,8 +361,10 @@ def _column_values(given: Mapping[str, ColumnElement[Any]]) -> dict[str, ColumnE
     for name in values.keys() & {"available_at", "created_at"}:
         values[name] = func.coalesce(values[name], func.now())
     updated_at = None
-    if "concurrency_key" in given or "debounce_key" in given:
-        updated_at = values.setdefault("created_at", _STATEMENT_TIME)  # the FIFO order, and the start of max_delay
+    if "concurrency_key" in given:  # the FIFO order; all jobs without a key keep the start of their transaction
+        updated_at = values.setdefault("created_at", _STATEMENT_TIME)
+    elif "debounce_key" in given:
+        updated_at = _STATEMENT_TIME  # a new job's max_delay counts from here
     if durations := [given[name].is_not(None) for name in DURATION_PARAMETERS.values() if name in given]:
         # Store the time from which ``delay`` and ``expires_in`` count. The test helpers need it to move the clock.
         updated_at = sa.case((sa.or_(*durations), _STATEMENT_TIME), else_=func.coalesce(updated_at, func.now()))
