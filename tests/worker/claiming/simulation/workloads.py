@@ -72,6 +72,7 @@ class _Theme(NamedTuple):
     task_counts: Sequence[int] = (1, 2, 3, 3, 3, 4, 4, 4, 5, 6, 10, 20)
     with_priorities: Sequence[float] = (0, 0.5)
     """The possible shares of the tasks that do not have the default priority."""
+    statement_milliseconds: Sequence[int] = (1, 2, 5, 5, 10, 10, 20)
 
 
 _THEMES: Final = (
@@ -82,8 +83,17 @@ _THEMES: Final = (
     _Theme((2, 2, 3, 4), (0.002, 0.02, 0.05, 0.3), with_limits=0.1, with_slow_jobs=0.7),
     # An outage of every provider.
     _Theme((2, 3), (0.05, 0.3, 0.3), 0, 1, timeouts=(0.2,), task_counts=(2, 3), with_priorities=(0.5,)),
-    # An overdue job beside jobs that take about as long as a claim.
-    _Theme((2, 2, 3, 4), (0.005, 0.01, 0.02), 0, 0.5, timeouts=(0.2,), task_counts=(2, 2, 3), with_priorities=(0, 1)),
+    # An overdue job beside jobs that end during the next claim.
+    _Theme(
+        (2,),
+        (0.0005, 0.001, 0.001),
+        with_limits=0,
+        with_slow_jobs=0.5,
+        timeouts=(0.2,),
+        task_counts=(2, 3, 3),
+        with_priorities=(1,),
+        statement_milliseconds=(2, 5, 5),
+    ),
     # Anything.
     _Theme((1, 2, 3, 4, 8, 16), (0.001, 0.005, 0.02, 0.3, 2, 7), with_limits=0.4, with_slow_jobs=0.2),
 )
@@ -132,7 +142,7 @@ def random_workload(seed: int) -> Workload:
         tasks,
         [arrivals for task in tasks for arrivals in random_arrivals(task.topic)],
         prefetch=rng.choice(["auto", "auto", 0, 4]),
-        statement_time=rng.choice([1, 2, 5, 5, 10, 10, 20]) / 1000,
+        statement_time=rng.choice(theme.statement_milliseconds) / 1000,
         locked_claim_statements=rng.choice([1, 3]),
         jitter=0.5,
         seed=seed,
