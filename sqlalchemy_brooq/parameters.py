@@ -77,8 +77,12 @@ class Parameters:
             if keyword.is_required:
                 self.required.add(name)
 
-    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the given arguments by name, or raise `TypeError` as a call would."""
+    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], job_keywords: Collection[str]) -> dict[str, Any]:
+        """Return the arguments by name, or raise `TypeError` as a call would. *job_keywords* belong in ``using()``."""
+        if misplaced := [name for name in kwargs if name in job_keywords and self._find_codec(name) is None]:
+            keywords = ", ".join(f"{name}=..." for name in misplaced)
+            call = f"{qualified_name(self._function)}.using({keywords}).job(...)"
+            raise self._call_error(f"got an unexpected keyword argument {misplaced[0]!r}, did you mean {call}?")
         try:
             # bind() would report a misspelled argument as a missing one.
             arguments = self._signature.bind_partial(*args, **kwargs).arguments

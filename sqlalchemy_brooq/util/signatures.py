@@ -6,6 +6,7 @@ import functools
 import inspect
 import sys
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 from types import NoneType, SimpleNamespace, UnionType
 from typing import (
     Annotated,
@@ -41,6 +42,15 @@ def qualified_name(function: Callable[..., Any]) -> str:
     named = function if hasattr(function, "__qualname__") else type(function)
     module = getattr(named, "__module__", None)
     return f"{module}.{named.__qualname__}" if module else named.__qualname__
+
+
+def is_imported_twice(first: Callable[..., Any], second: Callable[..., Any]) -> bool:
+    """Return whether the two functions are one definition, whose module was imported under two names or reloaded."""
+    old, new = (getattr(_unwrap(function), "__code__", None) for function in (first, second))
+    if old is None or new is None or old is new:  # the functions from a factory or a loop share their code
+        return False
+    places = {(Path(code.co_filename).resolve(), code.co_firstlineno, code.co_qualname) for code in (old, new)}
+    return len(places) == 1
 
 
 def is_generator(function: Callable[..., Any]) -> bool:

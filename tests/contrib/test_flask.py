@@ -16,7 +16,7 @@ import pytest
 from flask import Flask, abort, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, NullPool, event, text
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
@@ -31,17 +31,6 @@ from tests.support.scripts import EXAMPLES
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
 db = SQLAlchemy(engine_options={"poolclass": NullPool})
-
-
-class Base(DeclarativeBase):
-    pass
-
-
-class Shop(Base):
-    __tablename__ = "shop"
-
-    id: Mapped[int] = mapped_column(primary_key=True)
-    orders: Mapped[int]
 
 
 def create_app(queue: brooq.Queue, url: Any, name: str = "shop") -> Flask:
@@ -65,22 +54,22 @@ def count_written(engine: Engine) -> int:
 
 
 @pytest.mark.parametrize("status", [200, 400, pytest.param(500, marks=pytest.mark.extended)])
-def test_only_a_successful_view_is_warned_of_a_missing_commit(
+def test_each_successful_request_is_warned_of_a_missing_commit(
     engine: Engine, caplog: pytest.LogCaptureFixture, status: int
 ) -> None:
     app = create_app(brooq.Queue(), engine.url)
 
     @app.get("/")
     def view() -> str:
-        db.session.add(brooq.Job(f"view.{status}"))
+        db.session.add(brooq.Job("mail"))
         if status == 400:
             abort(400)
         if status == 500:
             raise OSError
         return ""
 
-    assert app.test_client().get("/").status_code == status
-    assert ("without a commit" in caplog.text) == (status == 200)
+    assert [app.test_client().get("/").status_code for _ in range(3)] == [status] * 3
+    assert caplog.text.count("without a commit") == (3 if status == 200 else 0)
 
 
 @pytest.mark.extended
@@ -264,32 +253,34 @@ def test_concurrent_jobs_do_not_share_an_inherited_context(engine: Engine, make_
     assert len(set(sessions)) == 2
 
 
-@pytest.mark.extended
-def test_single_slot_keeps_an_inherited_context_and_its_objects(engine: Engine, make_queue: MakeQueue) -> None:
-    queue = make_queue(engine, workers=1)
-    Base.metadata.create_all(engine)
+@pytest.mark.parametrize("kind", ["sync", pytest.param("async", marks=pytest.mark.extended)])
+def test_job_leaves_the_request_that_started_the_worker_alone(engine: Engine, make_queue: MakeQueue, kind: str) -> None:
+    queue, seen = make_queue(engine, workers=1), list[str]()
 
-    @queue.task
-    def count() -> None:
-        g.shop.orders += 1
-        if brooq.current_claim().attempt == 1:
-            raise ConnectionError
-        db.session.commit()
+    def work(claim: brooq.Claim) -> None:
+        seen.extend(g)
 
-    add_jobs(engine, count.job(), count.job())
-    with create_app(brooq.Queue(), engine.url).app_context():
-        db.session.add(Shop(orders=0))
-        db.session.commit()
-        g.shop = db.session.get(Shop, 1)
+    async def awork(claim: brooq.Claim) -> None:
+        work(claim)
+
+    queue.register("t", awork if kind == "async" else work)
+    (job_id,) = add_jobs(engine, Job("t"))
+
+    with create_app(brooq.Queue(), engine.url).test_request_context():
+        g.user = "ada"
+        db.session.add(Job("flushed"))
+        db.session.flush()
         with queue:
-            eventually(all_settled(engine))
+            eventually(lambda: job_row(engine, job_id)["state"] == "done")
+        db.session.commit()
 
-    assert count_rows(engine, "shop WHERE orders = 2") == 1
+    assert count_rows(engine, "job WHERE topic = 'flushed'") == 1
+    assert seen == []
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_single_slot_reports_the_lost_write_of_a_finished_step(
+def test_lost_write_of_a_finished_step_is_reported_without_init_app(
     engine: Engine, make_queue: MakeQueue, caplog: pytest.LogCaptureFixture, kind: str
 ) -> None:
     async def awork(claim: brooq.Claim) -> None:
@@ -300,22 +291,16 @@ def test_single_slot_reports_the_lost_write_of_a_finished_step(
     queue.register("t", awork if kind == "async" else lambda claim: (claim.step("write", write), 1 / 0))
     add_jobs(engine, Job("t"))
 
-    with create_app(brooq.Queue(), engine.url).app_context():
-        db.session.execute(text("SELECT 1"))
-        with queue:
-            eventually(all_settled(engine))
-        assert not db.session().in_transaction()
+    with create_app(brooq.Queue(), engine.url).app_context(), queue:
+        eventually(all_settled(engine))
 
     assert len(logged_events(caplog, "WritesDiscarded")) == 1
 
 
 @pytest.mark.parametrize("kind", ["sync", pytest.param("async", marks=pytest.mark.extended)])
-@pytest.mark.parametrize(
-    "context",
-    ["init_app", *(pytest.param(name, marks=pytest.mark.extended) for name in ("inherited", "inherited by one slot"))],
-)
+@pytest.mark.parametrize("context", ["init_app", pytest.param("inherited", marks=pytest.mark.extended)])
 def test_task_may_leave_contexts_pushed(engine: Engine, make_queue: MakeQueue, context: str, kind: str) -> None:
-    queue = make_queue(engine, workers=1 if context == "inherited by one slot" else 2)
+    queue = make_queue(engine)
     app = create_app(queue if context == "init_app" else brooq.Queue(), engine.url)
 
     def work(claim: brooq.Claim) -> None:

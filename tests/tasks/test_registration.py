@@ -8,6 +8,9 @@ import inspect
 import pickle
 from collections.abc import Callable, Iterator
 from functools import partial
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -76,6 +79,37 @@ def test_duplicate_names_both_functions() -> None:
 
     with pytest.raises(brooq.RegistrationError, match=rf"{__name__}\.notify.*{__name__}\.takes_session"):
         queue.task("notify", transactional=True)(takes_session)
+
+
+@pytest.mark.parametrize(
+    "how", ["other name", *(pytest.param(name, marks=pytest.mark.extended) for name in ("other path", "reload"))]
+)
+def test_module_that_is_imported_twice(tmp_path: Path, how: str) -> None:
+    path, link = tmp_path / "tasks.py", tmp_path / "link.py"
+    path.write_text("@queue.task\ndef mail(): ...")
+    link.symlink_to(path)
+
+    def load(module: ModuleType, source: Path) -> None:
+        vars(module)["queue"] = queue
+        SourceFileLoader(module.__name__, str(source)).exec_module(module)
+
+    queue, first = brooq.Queue(), ModuleType("tasks")
+    load(first, path)
+
+    with pytest.raises(brooq.RegistrationError, match=r"tasks\.mail was imported twice") as caught:
+        load(first if how == "reload" else ModuleType("shop.tasks"), link if how == "other path" else path)
+    assert "another topic" not in str(caught.value)
+
+
+def test_other_duplicates_need_another_topic() -> None:
+    def make_task(number: int) -> Callable[[], int]:
+        return lambda: number
+
+    for first, second in [(make_task(1), make_task(2)), (notify, notify), (notify, takes_nothing)]:
+        queue: Any = brooq.Queue()
+        queue.task("t")(first)
+        with pytest.raises(brooq.RegistrationError, match="another topic"):
+            queue.task("t")(second)
 
 
 @pytest.mark.parametrize(

@@ -93,9 +93,9 @@ init_app           1      sync   dies(B)       dies(B)         retry_lost(B)
 init_app           2      sync   dies(B)       dies(B)         retry_lost(B)
 init_app           1      async  dies(B)       dies(B)         retry_lost(B)
 init_app           2      async  dies(B)       dies(B)         retry_lost(B)
-pushed_context     1      sync   ok            ok              retried
+pushed_context     1      sync   dies(B)       dies(B)         retry_lost(B)
 pushed_context     2      sync   dies(B)       dies(B)         retry_lost(B)
-pushed_context     1      async  ok            ok              retried
+pushed_context     1      async  dies(B)       dies(B)         retry_lost(B)
 pushed_context     2      async  dies(B)       dies(B)         retry_lost(B)
 """
 

@@ -21,7 +21,16 @@ from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, ForeignKey, NullPool, create_engine, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, scoped_session, sessionmaker
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    Mapper,
+    Session,
+    mapped_column,
+    relationship,
+    scoped_session,
+    sessionmaker,
+)
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
@@ -56,6 +65,21 @@ class Receipt(Base):
 
     entry_id: Mapped[int] = mapped_column(ForeignKey(Entry.id), primary_key=True)
     entry: Mapped[Entry] = relationship(cascade="all")
+
+
+class Basket(Base):
+    __tablename__ = "basket"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    items: Mapped[list[Item]] = relationship(back_populates="basket", cascade="all")
+
+
+class Item(Base):
+    __tablename__ = "item"
+
+    id: Mapped[int] = mapped_column(primary_key=True)
+    basket_id: Mapped[int] = mapped_column(ForeignKey(Basket.id))
+    basket: Mapped[Basket] = relationship(back_populates="items", cascade="all")
 
 
 @pytest.fixture(autouse=True)
@@ -479,6 +503,31 @@ def test_expired_object_stays_attached(caching_queue: tuple[brooq.Queue, Scoped]
             db.expire(cache[0].entry, ["label"])
 
     assert run(queue, load.job(), queue.task("use")(lambda: cache[0].entry.label).job()) == ["done 1", "done 1"]
+
+
+@pytest.mark.parametrize("is_one_expired", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_detaching_does_not_follow_a_cyclic_cascade_from_each_object(
+    caching_queue: tuple[brooq.Queue, Scoped], run: Run, monkeypatch: pytest.MonkeyPatch, is_one_expired: bool
+) -> None:
+    (queue, db), visited = caching_queue, list[object]()
+    basket, cascade_iterator = Basket(items=[Item() for _ in range(100)]), Mapper.cascade_iterator
+
+    def recording_iterator(*args: Any, **kwargs: Any) -> Iterator[Any]:
+        for entry in cascade_iterator(*args, **kwargs):
+            visited.append(entry)
+            yield entry
+
+    @queue.task
+    def load() -> None:
+        db.add(basket)
+        db.commit()
+        if is_one_expired:
+            db.expire(basket.items[-1], ["basket_id"])
+        monkeypatch.setattr(Mapper, "cascade_iterator", recording_iterator)
+
+    assert run(queue, load.job()) == ["done 1"]
+    assert {each in db for each in (basket, *basket.items)} == {is_one_expired}
+    assert len(visited) < 10 * len(basket.items)
 
 
 @pytest.mark.extended
