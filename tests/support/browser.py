@@ -29,6 +29,7 @@ BROWSER_MARKS: Final = [
 ]
 DESKTOP: Final[ViewportSize] = {"width": 1280, "height": 800}
 PHONE: Final[ViewportSize] = {"width": 390, "height": 844}
+SCREENSHOT_MARGIN: Final = 11  # pixels, less than the gap between two panels
 AXE_RULES: Final = ("wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice")
 
 
@@ -57,16 +58,23 @@ def find_violations(page: Page, rules: Sequence[str] = AXE_RULES) -> list[str]:
     return messages
 
 
-def save_screenshot(page: Page, name: str, height: int) -> None:
-    """Save a 256-color screenshot in the directory ``BROOQ_SCREENSHOTS``, if that variable is set."""
+def save_screenshot(page: Page, name: str, last_panel: str) -> None:
+    """Save a 256-color screenshot in the directory ``BROOQ_SCREENSHOTS``, if that variable is set.
+
+    The screenshot ends just below the element that the selector *last_panel* finds.
+    """
     directory = os.environ.get("BROOQ_SCREENSHOTS")
     if not directory:
         return
     from PIL import Image
 
     path = ROOT / directory / f"{name}.png"
-    width = (page.viewport_size or DESKTOP)["width"]
-    page.screenshot(path=path, full_page=True, clip={"x": 0, "y": 0, "width": width, "height": height})
+    viewport = page.viewport_size or DESKTOP
+    bottom = page.locator(last_panel).evaluate("(panel) => panel.getBoundingClientRect().bottom + scrollY")
+    # Resize instead of clipping, or a sticky bar would cover the rows at the bottom of the original viewport.
+    page.set_viewport_size({"width": viewport["width"], "height": round(bottom) + SCREENSHOT_MARGIN})
+    page.screenshot(path=path)
+    page.set_viewport_size(viewport)
     with Image.open(path) as image:
         reduced = image.convert("RGB").quantize(256, Image.Quantize.MAXCOVERAGE, kmeans=1000, dither=Image.Dither.NONE)
     reduced.save(path, optimize=True)

@@ -68,7 +68,7 @@ def insert_sample_incident(engine: Engine) -> None:
     for n, slots in enumerate((8, 8, 4)):
         insert_worker(engine, f"worker-7c9f-{n}:{41 + n}:a81c9e", topics=topics, limits=limits, slots=slots)
     with engine.begin() as connection:
-        connection.execute(insert(PAUSE).values(topic="ledger.post"))
+        connection.execute(insert(PAUSE).values(topic="ledger.post", paused_at=func.now() - timedelta(minutes=4)))
     insert_jobs(engine, "pending", topic="email.sned", count=3)
     update_job(engine, DEAD_JOB_ID, errors=[failed_attempt(n) for n in (1, 2, 4, 5)])
     update_job(

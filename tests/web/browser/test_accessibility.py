@@ -32,6 +32,7 @@ from tests.support.local_postgres import LocalPostgres
 from tests.support.queues import count_by_state
 from tests.support.rows import insert_jobs
 from tests.support.sample_jobs import DEAD_JOB_ID, RUNNING_JOB_ID, SCHEDULED_JOB_ID, insert_sample_jobs
+from tests.support.sample_shop import insert_sample_shop
 from tests.support.sample_workflow import (
     BACKFILL_JOB_ID,
     STEPS_JOB_ID,
@@ -47,12 +48,12 @@ pytestmark = BROWSER_MARKS
 
 CONTRAST_RULES: Final = ("color-contrast", "link-in-text-block")
 TOUCH_RULES: Final = ("target-size", "scrollable-region-focusable")
-# path -> name and height of its screenshot
+# path -> name and last panel of its screenshot
 MAIN_PAGES: Final = {
-    "/": ("dashboard-overview", 1000),
-    "/jobs?state=dead&state=canceled&clock=ended&within=1d": ("dashboard-jobs", 800),
-    f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", 1000),
-    "/topic?name=email.send": ("dashboard-topic", 1200),
+    "/": ("dashboard-overview", "#topics"),
+    "/jobs?state=dead&state=canceled&clock=ended&within=1d": ("dashboard-jobs", "form:has(#results)"),
+    f"/jobs/{DEAD_JOB_ID}": ("dashboard-job", "section:has(#payload-title)"),
+    "/topic?name=email.send": ("dashboard-topic", "#durations"),
 }
 OTHER_PAGES: Final = (
     f"/jobs/{RUNNING_JOB_ID}",
@@ -93,23 +94,33 @@ def test_pages_are_accessible(
         expect(page.locator("main")).not_to_contain_text("Internal error")
         assert find_violations(page) == [], path
         if path in MAIN_PAGES:
-            name, height = MAIN_PAGES[path]
-            save_screenshot(page, name, height)
+            name, last_panel = MAIN_PAGES[path]
+            save_screenshot(page, name, last_panel)
             page.emulate_media(color_scheme="dark")
             assert find_violations(page, CONTRAST_RULES) == [], path
-            save_screenshot(page, f"{name}-dark", height)
+            save_screenshot(page, f"{name}-dark", last_panel)
             page.emulate_media(color_scheme="light")
         page.set_viewport_size(PHONE)
         assert find_violations(page, TOUCH_RULES) == [], path
         if path == "/":
-            save_screenshot(page, "dashboard-overview-phone", PHONE["height"])
+            save_screenshot(page, "dashboard-overview-phone", ".tiles")
+
+
+def test_overview_of_working_shop_has_at_most_one_warning(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+    insert_sample_shop(engine)
+    page = open_page(serve())
+
+    expect(page.locator("#tile-workers")).to_have_text("3 live workers")
+    # No worker really runs, so on a slow machine the ready jobs become late, which is one warning.
+    assert page.locator(".callout").count() <= 1
+    save_screenshot(page, "dashboard-shop", "#topics")
 
 
 def test_workflows_are_accessible(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
     insert_sample_workflow(engine)
     insert_sample_steps(engine)
     base_url, page = serve(), open_page("about:blank")
-    screenshots = {WORKFLOW_JOB_ID: ("dashboard-workflow", 522), STEPS_JOB_ID: ("dashboard-steps", 452)}
+    screenshots = {WORKFLOW_JOB_ID: ("dashboard-workflow", "#workflow"), STEPS_JOB_ID: ("dashboard-steps", "#steps")}
     for job_id in (BACKFILL_JOB_ID, STEPS_JOB_ID, WORKFLOW_JOB_ID):
         page.set_viewport_size(DESKTOP)
         page.emulate_media(color_scheme="light")
