@@ -81,7 +81,7 @@ class Parameters:
         """Return the arguments by name, or raise `TypeError` as a call would. *job_keywords* belong in ``using()``."""
         if misplaced := [name for name in kwargs if name in job_keywords and self._find_codec(name) is None]:
             keywords = ", ".join(f"{name}=..." for name in misplaced)
-            call = f"{qualified_name(self._function)}.using({keywords}).job(...)"
+            call = f"{qualified_name(self._function).rpartition('.')[2]}.using({keywords}).job(...)"
             raise self._call_error(f"got an unexpected keyword argument {misplaced[0]!r}, did you mean {call}?")
         try:
             # bind() would report a misspelled argument as a missing one.

@@ -134,7 +134,7 @@ def test_missing_and_unknown_arguments() -> None:
 
 
 def test_option_of_the_job_is_refused_with_the_call_that_sets_it() -> None:
-    queue: Any = brooq.Queue()
+    queue = brooq.Queue()
 
     @queue.task
     def mail(to: str, priority: str = "bulk") -> None: ...
@@ -143,7 +143,7 @@ def test_option_of_the_job_is_refused_with_the_call_that_sets_it() -> None:
     def anything(to: str, **others: str) -> None: ...
 
     with pytest.raises(TypeError, match=r"'delay'.*mail\.using\(delay=\.\.\., unique_key=\.\.\.\)\.job\("):
-        mail.job("ada", priority="first", delay="5m", unique_key="ada")
+        mail.job("ada", priority="first", delay="5m", unique_key="ada")  # type: ignore[call-arg]
     assert mail.job("ada", priority="first").payload == {"to": "ada", "priority": "first"}
     assert anything.job("ada", delay="5m").payload == {"to": "ada", "delay": "5m"}
 

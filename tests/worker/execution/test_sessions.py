@@ -24,7 +24,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_ses
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
-    Mapper,
+    RelationshipProperty,
     Session,
     mapped_column,
     relationship,
@@ -505,12 +505,22 @@ def test_expired_object_stays_attached(caching_queue: tuple[brooq.Queue, Scoped]
     assert run(queue, load.job(), queue.task("use")(lambda: cache[0].entry.label).job()) == ["done 1", "done 1"]
 
 
-@pytest.mark.parametrize("is_one_expired", [False, pytest.param(True, marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("expired", "basket_position"),
+    [
+        (None, 0),
+        *(pytest.param(item, position, marks=pytest.mark.extended) for item in (0, 99) for position in (0, 100)),
+    ],
+)
 def test_detaching_does_not_follow_a_cyclic_cascade_from_each_object(
-    caching_queue: tuple[brooq.Queue, Scoped], run: Run, monkeypatch: pytest.MonkeyPatch, is_one_expired: bool
+    caching_queue: tuple[brooq.Queue, Scoped],
+    run: Run,
+    monkeypatch: pytest.MonkeyPatch,
+    expired: int | None,
+    basket_position: int,
 ) -> None:
     (queue, db), visited = caching_queue, list[object]()
-    basket, cascade_iterator = Basket(items=[Item() for _ in range(100)]), Mapper.cascade_iterator
+    basket, cascade_iterator = Basket(items=[Item() for _ in range(100)]), RelationshipProperty.cascade_iterator
 
     def recording_iterator(*args: Any, **kwargs: Any) -> Iterator[Any]:
         for entry in cascade_iterator(*args, **kwargs):
@@ -521,12 +531,14 @@ def test_detaching_does_not_follow_a_cyclic_cascade_from_each_object(
     def load() -> None:
         db.add(basket)
         db.commit()
-        if is_one_expired:
-            db.expire(basket.items[-1], ["basket_id"])
-        monkeypatch.setattr(Mapper, "cascade_iterator", recording_iterator)
+        if expired is not None:
+            db.expire(basket.items[expired], ["basket_id"])
+        objects = [*basket.items[:basket_position], basket, *basket.items[basket_position:]]
+        monkeypatch.setattr(Session, "__iter__", lambda _: iter(objects))  # as if they had been loaded in this order
+        monkeypatch.setattr(RelationshipProperty, "cascade_iterator", recording_iterator)
 
     assert run(queue, load.job()) == ["done 1"]
-    assert {each in db for each in (basket, *basket.items)} == {is_one_expired}
+    assert {each in db for each in (basket, *basket.items)} == {expired is not None}
     assert len(visited) < 10 * len(basket.items)
 
 
