@@ -8,7 +8,21 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # the upgrade tests take earlier releases from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: .ci/run
+
   build:
+    needs: test
     runs-on: ubuntu-latest
     timeout-minutes: 20
     steps:
@@ -19,7 +33,7 @@ jobs:
         with:
           python-version: "3.11"
       - run: python -m pip install tox
-      - run: tox run -e py,release
+      - run: tox run -e release
       - name: Check that the tag matches the version
         run: ls "dist/sqlalchemy_brooq-${GITHUB_REF_NAME#v}.tar.gz"
       - uses: actions/upload-artifact@v4
