@@ -26,15 +26,14 @@ def test_cron(cron: str, zone: str, start: str, expected: list[str]) -> None:
     assert list(Ticks(cron, None, zone).between(at(start), at(expected[-1]))) == list(map(at, expected))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cron", "start"),
     [
-        ("30 2 * * *", "2026-03-28T22:00Z"),
-        ("0,30 2,3 * * *", "2026-03-28T22:00Z"),
+        pytest.param("30 2 * * *", "2026-03-28T22:00Z", marks=pytest.mark.extended),
+        pytest.param("0,30 2,3 * * *", "2026-03-28T22:00Z", marks=pytest.mark.extended),
         ("0,30 2,3 * * *", "2026-10-24T22:00Z"),
-        ("*/20 * * * *", "2026-10-24T22:00Z"),
-        ("15 */2 * * *", "2026-10-24T22:00Z"),
+        pytest.param("*/20 * * * *", "2026-10-24T22:00Z", marks=pytest.mark.extended),
+        pytest.param("15 */2 * * *", "2026-10-24T22:00Z", marks=pytest.mark.extended),
     ],
 )
 def test_restart_at_any_time_finds_the_same_ticks(cron: str, start: str) -> None:

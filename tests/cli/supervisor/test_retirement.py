@@ -170,6 +170,7 @@ def test_worker_that_follows_a_crash_starts_one_job_at_a_time(
     assert claimed == [1, 1, 1]
 
 
+@pytest.mark.extended
 def test_healthy_job_shares_only_the_first_of_many_crashes(engine: Engine) -> None:
     *_, healthy = add_jobs(engine, *(Job("crash") for _ in range(6)), Job("mail.send", {"seconds": 0.3}))
     with start(engine, "--lease=1h"):

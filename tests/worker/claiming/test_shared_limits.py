@@ -99,8 +99,7 @@ def test_jobs_of_a_key_run_in_order_across_members(
     assert (claimed(engine), LeaseLog(engine, *"abc").peak()) == ("cabbac", 1)
 
 
-@extended
-@pytest.mark.parametrize("key", ["k", pytest.param(None, marks=extended)])
+@pytest.mark.parametrize("key", ["k", None])
 @pytest.mark.parametrize(
     "cause",
     ["no worker", *(pytest.param(each, marks=extended) for each in ("delayed", "retrying", "blocked", "paused"))],
@@ -223,14 +222,20 @@ def test_own_limits_and_override_of_a_member_apply_in_addition(
     handlers.assert_stay_at(engine, a=1, b=1, c=5)
 
 
-@pytest.mark.parametrize("limit", [ONE_AT_A_TIME, pytest.param(FIFO, marks=extended)], ids=["alone", "merged"])
-def test_member_waits_for_the_lock_of_its_own_topic(engine: Engine, start_pool: StartPool, limit: brooq.Limit) -> None:
-    """A worker whose code has no Limit yet locks only that row."""
-    add(engine, "b")
+@pytest.mark.parametrize(
+    ("limit", "locked"),
+    [(ONE_AT_A_TIME, "b"), (FIFO, "a"), (FIFO, "b"), (FIFO, "crm")],
+    ids=["alone", "first of merged", "second of merged", "limit of merged"],
+)
+def test_member_waits_for_each_of_its_locks(
+    engine: Engine, start_pool: StartPool, limit: brooq.Limit, locked: str
+) -> None:
+    """A worker whose code has no Limit yet locks only the row of a member."""
+    add(engine, "b" if locked == "crm" else locked)
     execute(engine, "INSERT INTO brooq_limit (topic) VALUES ('a'), ('b'), ('c'), ('crm')")
 
-    with engine.begin() as older_worker:
-        older_worker.execute(text("SELECT FROM brooq_limit WHERE topic = 'b' FOR UPDATE"))
+    with engine.begin() as other_worker:
+        other_worker.execute(text("SELECT FROM brooq_limit WHERE topic = :name FOR UPDATE"), {"name": locked})
         with capture_statements(engine) as statements:
             start_pool(limit)
             eventually(lambda: sum("INTO brooq_limit" in each for each in statements) > 4 or claimed(engine))

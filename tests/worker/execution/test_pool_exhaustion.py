@@ -47,7 +47,7 @@ def test_job_waiting_for_a_connection_is_requeued_at_shutdown(engine: Engine, ma
     ("make_harness", "pool_timeout", "error"),
     [
         ("sync", 0.1, "TimeoutError: QueuePool"),
-        ("sync", 600, "AttemptTimeout: "),
+        pytest.param("sync", 600, "AttemptTimeout: ", marks=pytest.mark.extended),
         pytest.param("async", 600, "AttemptTimeout: ", marks=pytest.mark.extended),
     ],
     indirect=["make_harness"],

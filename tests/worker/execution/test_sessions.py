@@ -487,6 +487,26 @@ def test_object_of_a_transactional_task_is_detached_and_keeps_its_values(
     assert cache[0].label == "cached"
 
 
+def test_cached_object_loses_a_change_that_is_rolled_back(caching_queue: tuple[brooq.Queue, Scoped], run: Run) -> None:
+    """If it were detached during the transaction, the rollback would not expire it."""
+    (queue, db), cache = caching_queue, list[Entry]()
+
+    @queue.middleware
+    def forget_to_commit(claim: brooq.Claim) -> Iterator[None]:
+        yield
+        cache[0].label = "rolled back"
+        db.flush()
+
+    @queue.task
+    def load() -> None:
+        cache.append(write(db, "committed"))
+        db.commit()
+
+    assert run(queue, load.job()) == ["done 1"]
+    with db():
+        assert cache[0].label == "committed"
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("cause", ["rollback", "cascade"])
 def test_expired_object_stays_attached(caching_queue: tuple[brooq.Queue, Scoped], run: Run, cause: str) -> None:
