@@ -69,7 +69,7 @@ def test_competing_workers_run_each_job_once(engine: Engine, make_queue: MakeQue
         queue.register("t", handle)
         queue.start()
 
-    eventually(lambda: len(runs) == 1000 and all_settled(engine)())
+    eventually(lambda: len(runs) == 1000 and all_settled(engine)(), progress=lambda: len(runs))
     assert count_by_state(engine) == {"done": 1000}
     assert set(runs.values()) == {1}
     assert overlaps == []
@@ -231,7 +231,7 @@ def test_rejected_job_starves_no_other_topic(engine: Engine, make_queue: MakeQue
         queue.task(topic)(lambda: order.append(brooq.current_claim().topic))
 
     with capture_statements(engine) as statements, queue:
-        eventually(lambda: len(order) == 200)
+        eventually(lambda: len(order) == 200, progress=lambda: len(order))
 
     assert order[:100].count("b") > 30
     assert sum("(job_id)s" in statement for statement in statements) < 20  # claims of single jobs

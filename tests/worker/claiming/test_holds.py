@@ -208,4 +208,4 @@ def test_no_key_is_overlooked_among_many_held_ones(engine: Engine, start: Start)
     assert_faster(start_after_hold, 2)
     with engine.begin() as connection:
         brooq.resume(connection, "t")
-    eventually(lambda: count_by_state(engine)["done"] > 200)
+    eventually(lambda: count_by_state(engine)["done"] > 200, progress=lambda: count_by_state(engine)["done"])

@@ -7,7 +7,7 @@ import time
 from typing import Any, Final
 
 import pytest
-from sqlalchemy import Engine
+from sqlalchemy import Engine, event
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
@@ -89,9 +89,40 @@ def test_backlog_of_many_members_stops_no_task(
         queue.register(topic, lambda _: time.sleep(0.02), limit=FIFO, **own)
     queue.register("mail", lambda _: time.sleep(0.02))
 
+    def count_claims() -> tuple[int, int]:
+        return len(LeaseLog(engine, *"abcdef").claims), len(LeaseLog(engine, "mail").claims)
+
     queue.start()
 
-    eventually(lambda: len(LeaseLog(engine, *"abcdef").claims) >= 100 and len(LeaseLog(engine, "mail").claims) >= 100)
+    # Each job of "a" frees five that may be more urgent than mail, so 100 of mail can take 600 of the members.
+    # Far beyond that, the jobs of one side are no progress, or it could stop the other until its backlog is done.
+    eventually(lambda: min(count_claims()) >= 100, progress=lambda: sum(min(each, 1_000) for each in count_claims()))
+
+
+@extended
+def test_members_with_own_limits_divide_the_time_for_searching_blocked_keys(
+    engine: Engine, make_queue: MakeQueue
+) -> None:
+    """No other job is claimed during a selection. A busy machine can only lengthen the pauses between them."""
+    selection_time, selected_at = 0.02, list[float]()
+
+    @event.listens_for(engine, "after_cursor_execute")
+    def slow_down(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if SELECTION in statement:
+            time.sleep(selection_time)
+            selected_at.append(time.monotonic())
+
+    add_to_each_key(engine, "a", 6_000, available_at="now() + interval '1 h'")
+    add_to_each_key(engine, "bcdef", 6_000)
+    queue = make_queue(engine)
+    for topic in "abcdef":
+        queue.register(topic, do_nothing, limit=FIFO, global_concurrency=50)
+
+    queue.start()
+
+    eventually(lambda: len(selected_at) > 60, progress=lambda: len(selected_at))
+    share = 40 * selection_time / (selected_at[60] - selected_at[20])  # the first selections have no pauses
+    assert share < 0.4
 
 
 @extended
@@ -142,7 +173,7 @@ def test_jobs_without_a_key_have_a_turn_among_busy_members(engine: Engine, start
 
     start_pool(ONE_AT_A_TIME, "ab", do_nothing)
 
-    eventually(lambda: len(LeaseLog(engine, "a").of_key(None).claims) == 3)
+    eventually(lambda: len(LeaseLog(engine, "a").of_key(None).claims) == 3, progress=lambda: len(claimed(engine)))
     assert len(claimed(engine)) < 200
 
 
@@ -175,6 +206,16 @@ def test_blocked_member_does_not_keep_its_siblings_ahead_of_one_with_own_limits(
 
 
 # What applies to one member
+
+
+def test_member_keeps_its_own_local_concurrency(engine: Engine, make_queue: MakeQueue, handlers: Handlers) -> None:
+    add_to_each_key(engine, "b", 8)
+    add(engine, "a", concurrency_key="other")
+    member: dict[str, Any] = {"limit": FIFO}
+
+    handlers.start(make_queue(engine, workers=8), a=member, b=member | {"local_concurrency": 1}, c=member)
+
+    handlers.assert_stay_at(engine, a=1, b=1)
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ def test_topic_is_throttled_at_full_speed_and_released_again(
 
     execute(engine, "DELETE FROM brooq_override")
 
-    wait_for_states(engine, done=600)
+    eventually(lambda: count_by_state(engine) == {"done": 600}, progress=lambda: len(ran))
     assert len(ran) == 600
     assert LeaseLog(engine).peak() > 2, "nothing was prefetched"
 
