@@ -162,7 +162,7 @@ def run_steady(url: str | None, minutes: float, dead_minutes: float, rate: int, 
 @click.option("--check", is_flag=True, help="Write nothing, and exit with code 1 if the page is out of date.")
 @click.option("--file", "path", type=_FILE, default=PAGE_PATH, help="The page, with its results in performance/.")
 def page(check: bool, path: Path) -> None:
-    """Update the tables and charts in docs/performance.md from the published results."""
+    """Update the tables and the chart in docs/performance.md from the published results."""
     directory = path.parent / RESULTS_PATH.parent.name
     document = _load(directory / RESULTS_PATH.name) or {"about": {}, "results": []}
     soak_document = _load(directory / SOAK_PATH.name)
@@ -171,7 +171,8 @@ def page(check: bool, path: Path) -> None:
     if check:
         raise SystemExit(int(text != rendered))
     path.write_text(rendered)
-    charts.draw(document, soak_document, directory)
+    if soak_document:
+        charts.draw_soak(soak_document, directory)
 
 
 def _run(

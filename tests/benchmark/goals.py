@@ -1,4 +1,4 @@
-"""The project's performance goals, and whether the published results meet them."""
+"""The project's performance goals, and whether results meet them."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ from tests.benchmark.tasks import JOBS_PER_BATCH
 
 ASYNC: Final = "brooq, async"
 THREADS: Final = "brooq, threads"
-BARE: Final = "bare SQL"
-PGQUEUER: Final = "pgqueuer, asyncpg"
+PGQUEUER: Final = "PgQueuer, asyncpg"
 
 
 class Measurement(NamedTuple):
@@ -105,6 +104,4 @@ def _worker_goals() -> Iterator[Goal]:
         )
 
 
-EVERYDAY_GOALS: Final = tuple(_everyday_goals())
-WORKER_GOALS: Final = tuple(_worker_goals())
-GOALS: Final = (*EVERYDAY_GOALS, *WORKER_GOALS)
+GOALS: Final = (*_everyday_goals(), *_worker_goals())

@@ -8,10 +8,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, NamedTuple
 
-from tests.benchmark import goals, soak
+from tests.benchmark import soak
 from tests.benchmark.applications import CONCURRENCY, ROUND_TRIP_MS
 from tests.benchmark.contestants.applications import APPLICATIONS
 from tests.benchmark.contestants.peers import PEERS
+from tests.benchmark.goals import THREADS
 from tests.benchmark.report import by_repetition, format_errors, format_row, load_results, summarize, values_of
 from tests.benchmark.runner import Result
 
@@ -62,6 +63,11 @@ FLOW_COLUMNS: Final = {
     "in batches: p99, ms": Column("flow", "1,000 jobs/s in batches", "p99 ms", 1),
     "in batches: jobs/s": Column("flow", "1,000 jobs/s in batches", "enqueued/s"),
 }
+EVERYDAY_ROWS: Final = {
+    "add": "`session.add` and commit: of a job, or of an ordinary row",
+    "transactional": "one insert per transaction on 8 threads: in a transactional handler, or in a loop",
+}
+"""The label of each case."""
 MIXED_COLUMNS: Final = {
     "quick jobs/s": ("quick jobs/s", 1),
     "their wait: p50, ms": ("p50 ms", 0),
@@ -83,9 +89,9 @@ def render_page(text: str, document: Mapping[str, Any], soak_document: Mapping[s
         "overview": _comparison_table(OVERVIEW_COLUMNS, results),
         "about": [_format_about(document["about"])],
         "peers": _peers_table(document["about"]),
-        "everyday": goals.format_goals(goals.EVERYDAY_GOALS, results),
+        "everyday": _everyday_table(results),
         "flow": _comparison_table(FLOW_COLUMNS, results),
-        "workers": goals.format_goals(goals.WORKER_GOALS, results),
+        "workers": [_describe_idle_worker(results)],
         "soak": _soak_section(soak_document) if soak_document else ["Not measured."],
     }
 
@@ -135,6 +141,24 @@ def _mixed_table(results: Sequence[Result]) -> Iterator[str]:
     yield from format_errors(selected)
 
 
+def _everyday_table(results: Sequence[Result]) -> Iterator[str]:
+    yield "| transactions per second | with brooq | without a queue |"
+    yield "|---|--:|--:|"
+    for case, label in EVERYDAY_ROWS.items():
+        cells = (Column("everyday", case, metric).cell(results, THREADS) for metric in ("jobs/s", "baseline/s"))
+        yield format_row([label, *cells])
+
+
+def _describe_idle_worker(results: Sequence[Result]) -> str:
+    def cell(metric: str, digits: int = 0) -> str:
+        return Column("idle", "all services", metric, digits).cell(results, "brooq, command")
+
+    return (
+        f"An idle worker holds {cell('connections')} connections, runs {cell('statements/s', 1)} statements per second"
+        f" and uses {cell('MB')} MB of memory."
+    )
+
+
 def _peers_table(about: Mapping[str, str]) -> Iterator[str]:
     yield "| queue | version | dependencies | tuned settings |"
     yield "|---|---|---|---|"
@@ -156,11 +180,12 @@ def _comparison_table(columns: Mapping[str, Column], results: Sequence[Result]) 
 
 
 def _soak_section(document: Mapping[str, Any]) -> list[str]:
-    about = document["about"]
     settings = (
-        f"Measured on {about['date']} ({about['machine']}), with a target of {document['rate']:,} jobs per second in"
-        f" transactions of {soak.JOBS_PER_TRANSACTION}, `workers={soak.WORKERS}` and"
-        f' `retention_ttl="{document["ttl"]}"`.'
+        f"The producer enqueues {document['rate']:,} jobs per second in transactions of {soak.JOBS_PER_TRANSACTION}."
+        f' The worker has `workers={soak.WORKERS}` and `retention_ttl="{document["ttl"]}"`.'
     )
-    chart = "![Rate, rows, table size, pickup latency and worker memory over time.](performance/soak.svg)"
-    return [settings, "", chart, "", *soak.format_summary(soak.load_samples(document))]
+    return [
+        settings,
+        "",
+        "![Rate, rows, table size, pickup latency and worker memory over time.](performance/soak.svg)",
+    ]

@@ -11,7 +11,7 @@ from tests.benchmark.scenarios import SCENARIOS
 from tests.benchmark.trial import Metrics
 
 #: The contestants that the others are compared with.
-BASELINES: Final = ("bare SQL", "pgqueuer, asyncpg")
+BASELINES: Final = ("bare SQL", "PgQueuer, asyncpg")
 
 Repetitions = Mapping[int, Metrics]
 

@@ -52,7 +52,7 @@ _PGQUEUER: Final = Environment("pgqueuer", ("pgqueuer[asyncpg,psycopg]==1.6.0", 
 
 PEERS: Final[Mapping[str, PeerSpec]] = {
     "pgqueuer-asyncpg": PeerSpec(
-        "pgqueuer, asyncpg",
+        "PgQueuer, asyncpg",
         ("pgqueuer", "asyncpg"),
         _PGQUEUER,
         ("pgqueuer", "asyncpg", "uvloop"),
@@ -61,7 +61,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Rates(90_000, 3_600, 27_000),
     ),
     "pgqueuer-psycopg": PeerSpec(
-        "pgqueuer, psycopg",
+        "PgQueuer, psycopg",
         ("pgqueuer", "psycopg"),
         _PGQUEUER,
         ("pgqueuer", "psycopg", "uvloop"),
@@ -70,7 +70,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Rates(65_000, 3_000, 17_000),
     ),
     "procrastinate": PeerSpec(
-        "procrastinate",
+        "Procrastinate",
         ("procrastinate", ""),
         Environment("procrastinate", ("procrastinate==3.10.0", PSYCOPG)),
         ("procrastinate", "psycopg"),
@@ -79,7 +79,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Rates(24_000, 1_700, 1_000),
     ),
     "chancy": PeerSpec(
-        "chancy",
+        "Chancy",
         ("chancy", ""),
         Environment("chancy", ("chancy==0.26.0", PSYCOPG)),
         ("chancy", "psycopg"),
@@ -89,7 +89,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Rates(7_700, 1_800, 6_000),
     ),
     "beanqueue": PeerSpec(
-        "beanqueue",
+        "BeanQueue",
         ("beanqueue", ""),
         Environment("beanqueue", ("beanqueue==1.2.0", "psycopg2-binary==2.9.13", "SQLAlchemy==2.1.9")),
         ("beanqueue", "psycopg2-binary", "SQLAlchemy"),
@@ -98,7 +98,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Rates(6_600, 1_300, 1_300),
     ),
     "oban": PeerSpec(
-        "oban",
+        "Oban",
         ("oban", ""),
         Environment("oban", ("oban==0.7.0", PSYCOPG), min_python=(3, 12)),
         ("oban", "psycopg", "uvloop"),
@@ -107,7 +107,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Rates(7_500, 1_900, 2_000),
     ),
     "awa": PeerSpec(
-        "awa",
+        "Awa",
         ("awa", ""),
         Environment("awa", ("awa-pg==0.6.9",)),
         ("awa-pg",),
