@@ -65,7 +65,7 @@ FLOW_COLUMNS: Final = {
 }
 EVERYDAY_ROWS: Final = {
     "add": "`session.add` and commit: of a job, or of an ordinary row",
-    "transactional": "one insert per transaction on 8 threads: in a transactional handler, or in a loop",
+    "transactional": "one insert on 8 threads: in a transactional task, or in a plain loop",
 }
 """The label of each case."""
 MIXED_COLUMNS: Final = {
@@ -113,7 +113,7 @@ def _applications_table(about: Mapping[str, str]) -> Iterator[str]:
     yield f"| queue | version | defaults | {CONCURRENCY} at a time | guarantee |"
     yield "|---|---|---|---|---|"
     for spec in APPLICATIONS.values():
-        version = about.get(spec.package, "-")
+        version = about.get(spec.package, "-") if spec.has_pickup else ""  # otherwise it is not a queue
         options = f"`{spec.concurrent_options}`"
         if spec.concurrent_commands > 1:
             options = f"{spec.concurrent_commands} processes with {options}"

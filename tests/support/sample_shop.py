@@ -15,13 +15,11 @@ _TOPIC_WEIGHTS: Final = Counter(
     {"email.send": 5, "stock.update": 5, "search.index": 4, "payment.capture": 4, "invoice.create": 4, "order.ship": 3}
 )
 
-# About one job per second now, and fewer 12 hours ago. Each job waits for 3 seconds and runs for 6, so its age decides
+# About one job per second now, and fewer 12 hours ago. Each job starts at once and runs for 6 seconds, so its age decides
 # its state, and as many jobs finish in a minute as are enqueued.
 _ONE_DAY: Final = """
 INSERT INTO job (topic, state, attempts, created_at, available_at, claimed_at, locked_by, locked_until, updated_at)
-SELECT
-    topic, state, coalesce(attempts, 0), at, at, claimed_at, worker, claimed_at + interval '1 h',
-    least(at + interval '9 s', now())
+SELECT topic, state, 1, at, at, at, 'shop-' || 1 + n % 3, at + interval '1 h', least(at + interval '6 s', now())
 FROM
     generate_series(0, 86400) AS n,
     LATERAL (SELECT n + 14 * sin(n / 170.0) + 3 * sin(n / 37.0) AS age) AS seconds,
@@ -29,11 +27,8 @@ FROM
         SELECT
             now() - age * interval '1 s' AS at,
             (CAST(:topics AS text[]))[1 + abs(hashint4(n) % cardinality(CAST(:topics AS text[])))] AS topic,
-            CASE WHEN age < 3 THEN 'pending' WHEN age < 9 THEN 'processing' ELSE 'done' END AS state
+            CASE WHEN age < 6 THEN 'processing' ELSE 'done' END AS state
     ) AS jobs
-    LEFT JOIN LATERAL (
-        SELECT 1 AS attempts, at + interval '3 s' AS claimed_at, 'shop-' || 1 + n % 3 AS worker WHERE state <> 'pending'
-    ) AS claims ON true
 WHERE abs(hashint4(-n) % 100) < 55 + 45 * cos(2 * pi() * n / 86400)
 """
 
@@ -41,7 +36,7 @@ WHERE abs(hashint4(-n) % 100) < 55 + 45 * cos(2 * pi() * n / 86400)
 def insert_sample_shop(engine: Engine) -> None:
     """Insert three workers, one day of jobs without a failure, and some jobs for tomorrow."""
     for n in (1, 2, 3):
-        insert_worker(engine, f"shop-{n}", topics=sorted(_TOPIC_WEIGHTS), slots=2)
+        insert_worker(engine, f"shop-{n}", topics=sorted(_TOPIC_WEIGHTS), slots=4)
     for topic, count in (("email.send", 128), ("order.ship", 37), ("payment.capture", 12)):
         insert_jobs(engine, "pending", topic=topic, count=count, available_at="now() + interval '1 day'")
     run_sql(engine, _ONE_DAY, topics=list(_TOPIC_WEIGHTS.elements()))

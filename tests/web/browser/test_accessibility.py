@@ -106,13 +106,12 @@ def test_pages_are_accessible(
             save_screenshot(page, "dashboard-overview-phone", ".tiles")
 
 
-def test_overview_of_working_shop_has_at_most_one_warning(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
+def test_overview_of_working_shop_has_no_warning(engine: Engine, serve: Serve, open_page: OpenPage) -> None:
     insert_sample_shop(engine)
     page = open_page(serve())
 
     expect(page.locator("#tile-workers")).to_have_text("3 live workers")
-    # No worker really runs, so on a slow machine the ready jobs become late, which is one warning.
-    assert page.locator(".callout").count() <= 1
+    expect(page.locator(".callout")).to_have_count(0)
     save_screenshot(page, "dashboard-shop", "#topics")
 
 
