@@ -160,11 +160,11 @@ def _describe_idle_worker(results: Sequence[Result]) -> str:
 
 
 def _peers_table(about: Mapping[str, str]) -> Iterator[str]:
-    yield "| queue | version | dependencies | tuned settings |"
-    yield "|---|---|---|---|"
+    yield "| queue | version | tuned settings |"
+    yield "|---|---|---|"
     for peer in PEERS.values():
         version = about.get(peer.packages[0], about.get(peer.label, "-"))
-        yield format_row([peer.label, version, about.get(f"used by {peer.label}", "-"), peer.settings])
+        yield format_row([peer.label, version, peer.settings])
 
 
 def _comparison_table(columns: Mapping[str, Column], results: Sequence[Result]) -> Iterator[str]:

@@ -15,8 +15,8 @@ _TOPIC_WEIGHTS: Final = Counter(
     {"email.send": 5, "stock.update": 5, "search.index": 4, "payment.capture": 4, "invoice.create": 4, "order.ship": 3}
 )
 
-# About one job per second now, and fewer 12 hours ago. Each job starts at once and runs for 6 seconds, so its age decides
-# its state, and as many jobs finish in a minute as are enqueued.
+# About one job per second now, and fewer 12 hours ago. Each job starts at once and runs for 6 seconds, so its age
+# decides its state, and as many jobs finish in a minute as are enqueued.
 _ONE_DAY: Final = """
 INSERT INTO job (topic, state, attempts, created_at, available_at, claimed_at, locked_by, locked_until, updated_at)
 SELECT topic, state, 1, at, at, at, 'shop-' || 1 + n % 3, at + interval '1 h', least(at + interval '6 s', now())

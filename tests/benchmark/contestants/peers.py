@@ -84,8 +84,7 @@ PEERS: Final[Mapping[str, PeerSpec]] = {
         Environment("chancy", ("chancy==0.26.0", PSYCOPG)),
         ("chancy", "psycopg"),
         "SELECT 1 FROM chancy_jobs WHERE state IN ('pending', 'retrying', 'running') LIMIT 1",
-        "async executor (its fastest), `eager_polling`, `concurrency=2000` (it writes outcomes once per second, so it "
-        "needs many slots to stay busy)",
+        "async executor (its fastest), `eager_polling`, `concurrency=2000`",
         Rates(7_700, 1_800, 6_000),
     ),
     "beanqueue": PeerSpec(
