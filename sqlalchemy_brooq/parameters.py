@@ -77,9 +77,9 @@ class Parameters:
             if keyword.is_required:
                 self.required.add(name)
 
-    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], job_keywords: Collection[str]) -> dict[str, Any]:
-        """Return the arguments by name, or raise `TypeError` as a call would. *job_keywords* belong in ``using()``."""
-        if misplaced := [name for name in kwargs if name in job_keywords and self._find_codec(name) is None]:
+    def bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], option_names: Collection[str]) -> dict[str, Any]:
+        """Return the arguments by name, or raise `TypeError` as a call would. *option_names* belong in ``using()``."""
+        if misplaced := [name for name in kwargs if name in option_names and self._find_codec(name) is None]:
             keywords = ", ".join(f"{name}=..." for name in misplaced)
             call = f"{qualified_name(self._function).rpartition('.')[2]}.using({keywords}).job(...)"
             raise self._call_error(f"got an unexpected keyword argument {misplaced[0]!r}, did you mean {call}?")
