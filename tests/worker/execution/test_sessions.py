@@ -19,7 +19,7 @@ import psycopg
 import pytest
 from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy import Engine, ForeignKey, NullPool, create_engine, select, text
+from sqlalchemy import Engine, ForeignKey, NullPool, create_engine, delete, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session, async_sessionmaker
 from sqlalchemy.orm import (
     DeclarativeBase,
@@ -523,6 +523,26 @@ def test_expired_object_stays_attached(caching_queue: tuple[brooq.Queue, Scoped]
             db.expire(cache[0].entry, ["label"])
 
     assert run(queue, load.job(), queue.task("use")(lambda: cache[0].entry.label).job()) == ["done 1", "done 1"]
+
+
+@pytest.mark.extended
+def test_deleted_object_in_a_collection_does_not_fail_the_job(
+    caching_queue: tuple[brooq.Queue, Scoped], run: Run
+) -> None:
+    (queue, db), cache = caching_queue, list[Basket]()
+
+    @queue.task
+    def remove_item() -> None:
+        db.add(basket := Basket(items=[Item(), Item()]))
+        db.commit()
+        cache.append(basket)
+        deleted, expired = basket.items
+        db.expire(deleted, ["basket"])  # so that it cascades to nothing
+        db.execute(delete(Item).filter_by(id=deleted.id))
+        db.commit()
+        db.expire(expired, ["basket_id"])
+
+    assert run(queue, remove_item.job()) == ["done 1"]
 
 
 @pytest.mark.parametrize(
