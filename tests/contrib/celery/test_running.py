@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 import threading
@@ -28,6 +29,7 @@ from sqlalchemy import Engine, text
 from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.cli.logs import JsonFormatter
 from sqlalchemy_brooq.testing import advance, drain, enqueued
 from tests.contrib.celery.conftest import MakeApp, Run, add, committed_jobs, states
 from tests.support.commands import render_url
@@ -48,6 +50,23 @@ def test_arguments_keep_their_types_and_order(app: Any, run: Run) -> None:
 
     assert run() == ["done"]
     assert repr(received) == repr([((values, [1, 2]), values)])
+
+
+def test_json_log_has_no_arguments(app: Any, run: Run, caplog: pytest.LogCaptureFixture) -> None:
+    @app.task
+    def reset(user: str, code: str, fails: bool) -> None:
+        logging.getLogger("shop").info("resetting", extra={"data": "the application's own"})
+        if fails:
+            raise OSError
+
+    caplog.set_level(logging.INFO)
+    for fails in (False, True):
+        reset.delay("lovelace", code="t0p", fails=fails)
+
+    assert run() == ["done", "dead"]
+    output = "\n".join(map(JsonFormatter().format, caplog.records))
+    assert output.count('"logger": "celery.app.trace"') == output.count("the application's own") == 2
+    assert not re.search("lovelace|t0p", output)
 
 
 def test_task_class_hooks_and_signals(app: Any, db: Session, connect: Any) -> None:
