@@ -120,7 +120,8 @@ class PydanticAdapter:
         validate = partial(self._validate, partial(adapter.validate_python, strict=False), [value])
         expected = validate()
         change = find_change(expected, loaded, json_forms)
-        if change and not find_change(expected, validate(), json_forms):  # unless a default differs each time
+        # A default may differ each time.
+        if change and (change.is_dropped or not find_change(expected, validate(), json_forms)):
             raise changed_error(f"argument {self._root!r}", change)
         return expected
 
