@@ -16,7 +16,7 @@ import pytest
 from flask import Flask, abort, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import Engine, NullPool, event, text
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, scoped_session, sessionmaker
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
@@ -24,6 +24,7 @@ from sqlalchemy_brooq.contrib.flask import init_app
 from sqlalchemy_brooq.testing import drain, rolled_back, run_job
 from tests.support.commands import environment, invoke, render_url
 from tests.support.commit_faults import terminate_backend
+from tests.support.handlers import register
 from tests.support.logs import logged_events
 from tests.support.processes import ROOT
 from tests.support.queues import MakeQueue, add_jobs, all_settled, count_by_state, count_rows
@@ -276,6 +277,70 @@ def test_job_leaves_the_request_that_started_the_worker_alone(engine: Engine, ma
 
     assert count_rows(engine, "job WHERE topic = 'flushed'") == 1
     assert seen == []
+
+
+@pytest.mark.parametrize("kind", ["sync", pytest.param("async", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("setup", ["init_app", pytest.param("session_factory", marks=pytest.mark.extended)])
+def test_command_that_started_the_worker_keeps_its_changes(
+    engine: Engine, make_queue: MakeQueue, setup: str, kind: str
+) -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Order(Base):
+        __tablename__ = "orders"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        is_paid: Mapped[bool] = mapped_column(default=False)
+
+    queue = make_queue(engine, workers=1)
+    app = create_app(queue if setup == "init_app" else brooq.Queue(), engine.url)
+    if setup == "session_factory":
+        queue.bind(engine, session_factory=db.session)
+    register(queue, "t", kind, lambda _: None)
+    Base.metadata.create_all(engine)
+    add_jobs(engine, Job("t"), Job("t"))
+    command, expiring, changed = threading.current_thread(), threading.Event(), threading.Event()
+
+    @event.listens_for(Order, "expire")
+    def wait_for_the_change(*_: object) -> None:
+        if threading.current_thread() is not command:
+            expiring.set()
+            changed.wait(WAIT_TIMEOUT)
+
+    with app.app_context():
+        db.session.add_all(orders := [Order(), Order()])
+        db.session.commit()
+        with queue:
+            eventually(lambda: expiring.is_set() or all_settled(engine)())
+            for order in orders:
+                order.is_paid = True
+            changed.set()
+            eventually(all_settled(engine))
+        db.session.commit()
+
+    assert count_rows(engine, "orders WHERE is_paid") == 2
+
+
+@pytest.mark.extended
+def test_outermost_middleware_runs_in_the_context_of_the_worker(engine: Engine, make_queue: MakeQueue) -> None:
+    queue, seen = make_queue(engine), list[object]()
+    app = create_app(queue, engine.url)
+
+    def observe(claim: brooq.Claim) -> Iterator[None]:
+        seen.append((current_app.name, g.get("user")))
+        yield
+
+    queue.middleware(observe, outermost=True)
+    queue.register("t", lambda _: None)
+    add_jobs(engine, Job("t"))
+
+    with app.app_context():
+        g.user = "ada"
+        with queue:
+            eventually(all_settled(engine))
+            assert g.user == "ada"
+
+    assert seen == [("shop", None)]
 
 
 @pytest.mark.extended
