@@ -432,6 +432,26 @@ def test_too_many_dead_rows(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> 
     eventually(lambda: findings_for(engine, topics=frozenset()) == [])
 
 
+@pytest.mark.parametrize("table", ["brooq_step", pytest.param("job", marks=pytest.mark.extended)])
+def test_row_security_is_reported_only_if_it_applies_to_the_role(
+    engine: Engine, other_role: Engine, table: str
+) -> None:
+    role = other_role.url.username
+    run_sql(engine, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    run_sql(engine, f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
+
+    result = invoke("check", url=engine.url)
+    assert (result.code, "security" in result.out) == (0, False), result.out
+    assert "row-level security" in single_problem(other_role, "privileges").text
+
+    run_sql(engine, f"ALTER TABLE {table} OWNER TO {role}")
+    assert findings_for(other_role, "privileges") == []
+
+    run_sql(engine, f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
+    assert "row-level security" in single_problem(other_role, "privileges").text
+    run_sql(engine, f"ALTER TABLE {table} OWNER TO CURRENT_USER")  # so that the role can be dropped
+
+
 @pytest.mark.extended
 def test_track_counts_disabled(engine: Engine, database_url: URL) -> None:
     run_sql(engine, f'ALTER DATABASE "{database_url.database}" SET track_counts = off')
