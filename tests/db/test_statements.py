@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from sqlalchemy import URL, Engine, create_engine, text
@@ -56,6 +56,13 @@ def test_claim_orders_by_priority_time_and_id(engine: Engine, store: JobStore) -
     claims = claim(store, 12)
 
     assert [job.id for job in claims] == [job.id for job in sorted(jobs, key=lambda job: (-job.priority, job.id))]
+
+
+def test_claim_orders_by_time_before_id(engine: Engine, store: JobStore) -> None:
+    times = [datetime(2020, 1, day, tzinfo=UTC) for day in (3, 1, 2)]
+    add_jobs(engine, *(Job("t", available_at=time) for time in times))
+
+    assert [job.available_at for job in claim(store, 3)] == sorted(times)
 
 
 @pytest.mark.extended

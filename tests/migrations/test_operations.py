@@ -17,10 +17,9 @@ from sqlalchemy_brooq.db.schema import schema_state
 from sqlalchemy_brooq.migrations import migrate
 from sqlalchemy_brooq.migrations.operations import alembic_config
 from tests.support.alembic_chains import Chain
-from tests.support.alembic_projects import NEWEST, NEXT, Project
-from tests.support.catalogs import LIBRARY_TABLES, drift, list_objects, run_sql, tables
+from tests.support.alembic_projects import NEWEST, NEXT
+from tests.support.catalogs import drift, list_objects, run_sql, tables
 from tests.support.commands import invoke
-from tests.support.migration_steps import init, revision
 
 pytestmark = pytest.mark.extended
 
@@ -130,23 +129,6 @@ def test_unknown_revision_is_rejected(empty_engine: Engine, to: str) -> None:
 
 
 # Revisions that init writes
-
-
-@pytest.mark.parametrize("migrated", [False, True])
-def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migrated: bool) -> None:
-    project.init()
-    project.write("alembic/versions/a1.py", revision("a1", upgrade="migrations.upgrade(op, 'brooq0001')"))
-    migrate(empty_engine, to="brooq0001")
-    project.alembic("upgrade head")
-    if migrated:
-        migrate(empty_engine)
-
-    init(project.directory)
-
-    assert "CREATE TABLE job " not in project.alembic("upgrade a1:head --sql", "upgrade head")
-    assert tables(empty_engine) > LIBRARY_TABLES
-    project.alembic("downgrade -1")
-    assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
 
 
 @pytest.mark.parametrize("previous", ["base", "brooq0002"])

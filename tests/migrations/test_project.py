@@ -53,6 +53,23 @@ def test_revision_upgrades_and_downgrades(project: Project, empty_engine: Engine
     assert tables(empty_engine) == {"customer", "alembic_version"}
 
 
+@pytest.mark.parametrize("migrated", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_only_missing_step_is_added(project: Project, empty_engine: Engine, migrated: bool) -> None:
+    project.init()
+    project.write("alembic/versions/a1.py", revision("a1", upgrade="migrations.upgrade(op, 'brooq0001')"))
+    migrate(empty_engine, to="brooq0001")
+    project.alembic("upgrade head")
+    if migrated:
+        migrate(empty_engine)
+
+    init(project.directory)
+
+    assert "CREATE TABLE job " not in project.alembic("upgrade a1:head --sql", "upgrade head")
+    assert tables(empty_engine) > LIBRARY_TABLES
+    project.alembic("downgrade -1")
+    assert tables(empty_engine) & LIBRARY_TABLES == {"job"}
+
+
 @pytest.mark.parametrize(
     ("file", "content", "versions"),
     [

@@ -69,7 +69,6 @@ def test_sighup_replaces_workers_one_by_one(tmp_path: Path) -> None:
 # -- starting and stopping
 
 
-@pytest.mark.extended
 def test_worker_is_killed_after_grace_period(tmp_path: Path) -> None:
     code = "signal.signal(signal.SIGTERM, signal.SIG_IGN)\nrun(grace=0.4)"
     with RunningSupervisor(tmp_path, code, setup="process.EXIT_TIMEOUT = 0.2") as supervisor:

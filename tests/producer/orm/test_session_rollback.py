@@ -57,7 +57,7 @@ def run_and_roll_back(request: pytest.FixtureRequest, session: Session) -> Calla
         ("rollback", "add", False),
         pytest.param("close", "enqueue", True, marks=pytest.mark.extended),
         ("savepoint", "add", True),
-        pytest.param("released savepoint", "enqueue", False, marks=pytest.mark.extended),
+        ("released savepoint", "enqueue", False),
         pytest.param("failed flush", "add", True, marks=pytest.mark.extended),
         pytest.param("failed flush in a savepoint", "add", False, marks=pytest.mark.extended),
         pytest.param("rollback", "enqueue", True, marks=pytest.mark.extended),

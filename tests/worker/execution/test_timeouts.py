@@ -18,6 +18,7 @@ from sqlalchemy import Engine
 import sqlalchemy_brooq as brooq
 from tests.support.handlers import BlockingHandler, sync_and_async
 from tests.support.queues import SHORT_LEASE, MakeQueue, add_jobs, all_settled
+from tests.support.rows import insert_jobs
 from tests.support.sync_async import MakeHarness, only_sync
 from tests.support.waiting import WAIT_TIMEOUT, eventually, job_row
 
@@ -40,6 +41,20 @@ def test_attempt_timeout_interrupts_and_fails(engine: Engine, make_queue: MakeQu
     assert row["state"] == "dead"
     assert row["last_error"] == "AttemptTimeout: the attempt exceeded its attempt_timeout of 200ms"
     assert [type(cause) for cause in handler.causes] == [brooq.AttemptTimeout]
+
+
+def test_earlier_crashes_do_not_count_at_a_timeout(engine: Engine, make_queue: MakeQueue) -> None:
+    (job_id,) = insert_jobs(engine, "failed", requeues="1")  # its only attempt has crashed
+    handler = BlockingHandler(interruptible=False)
+    queue = make_queue(engine, attempt_timeout="50ms", max_execution_timeout="50ms", max_attempts=2)
+    queue.register("t", handler.run_sync, backoff_base="1h", backoff_max="1h")
+
+    queue.start()
+
+    error = eventually(lambda: job_row(engine, job_id)["last_error"])
+    handler.release.set()
+    assert error.startswith("MaxExecutionExceeded")
+    assert "{state} {attempts}".format_map(job_row(engine, job_id)) == "failed 2"
 
 
 def limits(settings: brooq.Config) -> tuple[timedelta, timedelta]:
