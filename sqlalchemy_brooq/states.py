@@ -83,7 +83,7 @@ RESULT_DROPPED: Final = "result_dropped"
 HOOK_FOR: Final = "hook_for"
 """The key in ``meta`` that marks an ``on_failure`` job, and its replays, with the id of the job that has failed."""
 OPAQUE_KEY: Final = "celery_message"
-"""The key in a payload or in ``meta`` under which an extension stores serialized arguments.
+"""The key in a payload or in ``meta`` under which an integration stores serialized arguments.
 
 The dashboard cannot mask single fields inside that text, so it hides all of it. Do not rename the key: stored jobs
 have it.

@@ -32,7 +32,7 @@ class StopSignals:
     def __init__(self, *, once: bool = False, exiting: bool = False) -> None:
         self.count = 0
         self.may_extend_grace = True
-        """Whether the tasks of an extension may outlast the grace period. Any thread may clear this."""
+        """Whether the tasks of an integration may outlast the grace period. Any thread may clear this."""
         self._once = once
         self._exiting = exiting
         self._signaled_at = -math.inf

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import InvalidJob, Job, Schedule
-from sqlalchemy_brooq.extension import Producer
+from sqlalchemy_brooq.celery_support import Producer
 from tests.support.commands import render_url
 from tests.support.entry_points import ENTRY_POINTS, EntryPoint, via_add
 from tests.support.processes import ROOT
@@ -68,14 +68,14 @@ def test_workflow_stays_on_one_shard(shards: dict[str, Engine], sharded: Session
 
 @pytest.mark.extended
 @pytest.mark.parametrize(
-    "how", ["enqueue", *(pytest.param(name, marks=pytest.mark.extended) for name in ("aenqueue", "extension"))]
+    "how", ["enqueue", *(pytest.param(name, marks=pytest.mark.extended) for name in ("aenqueue", "celery_support"))]
 )
 def test_queue_refuses_a_job_of_another_shard(shards: dict[str, Engine], sharded: Session, how: str) -> None:
     queue = brooq.Queue(shards["eu"].execution_options(logging_token="eu"), session_factory=lambda: sharded)  # noqa: S106
     ways: dict[str, Any] = {
         "enqueue": queue.enqueue,
         "aenqueue": lambda job: asyncio.run(queue.aenqueue(job)),
-        "extension": Producer(queue).enqueue,
+        "celery_support": Producer(queue).enqueue,
     }
 
     for job in (Job("us"), Job("eu", depends_on=[Job("us")]), Job("eu", on_failure="us")):

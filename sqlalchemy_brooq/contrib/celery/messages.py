@@ -16,8 +16,8 @@ from kombu import serialization
 from kombu.utils import json as kombu_json
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.celery_support import OPAQUE_KEY, to_jsonb
 from sqlalchemy_brooq.contrib.celery import internals
-from sqlalchemy_brooq.extension import OPAQUE_KEY, to_jsonb
 
 CONTENT_TYPE: Final = "application/json"
 """The content type of all messages. kombu chooses the decoder by it, so the name of the serializer is not stored."""

@@ -19,7 +19,7 @@ import celery
 from celery import signals
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import extension
+from sqlalchemy_brooq import celery_support
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.routing import task_topic
 
@@ -72,7 +72,7 @@ def running(app: Any) -> Iterator[None]:
     They are sent in the thread that will run the tasks.
     """
     app.set_default()  # for the threads that tasks start
-    with ExitStack() as cleanup, extension.handler_thread() as call:
+    with ExitStack() as cleanup, celery_support.handler_thread() as call:
         _cleanup.set(cleanup)
         call(partial(_start, app))
         try:
@@ -113,7 +113,7 @@ def call_in_new_thread(app: Any, function: Callable[[], object]) -> None:
         internals.use_backend(app, backend)
         function()
 
-    future = extension.ThreadFuture(call, "celery")
+    future = celery_support.ThreadFuture(call, "celery")
     future.thread.join()
     future.result()
 
@@ -122,7 +122,7 @@ def report_differences(app: Any, config: brooq.Config) -> None:
     """Log what the application would get from Celery's worker, and does not get from this one."""
     message = "Celery tasks run in threads, %d per process: a time limit is not raised inside a blocked call"
     log.info(message, config.workers)
-    if not extension.has_default_grace(config):
+    if not celery_support.has_default_grace(config):
         message = "shutdown_grace is set: in a deploy, a Celery task without acks_late is lost after %g s"
         log.info(message, config.shutdown_grace.total_seconds())
     if ignored := [f"{name} ({names})" for name in _IGNORED_SIGNALS if (names := _receiver_names(name))]:
@@ -162,7 +162,7 @@ def _stop(app: Any) -> None:
 def _receiver_names(name: str) -> str:
     signal = getattr(signals, name, None)  # some are missing in older versions
     receivers = [each() if isinstance(each, weakref.ref) else each for _, each in (signal.receivers if signal else ())]
-    return ", ".join(extension.qualified_name(receiver) for receiver in receivers if receiver is not None)
+    return ", ".join(celery_support.qualified_name(receiver) for receiver in receivers if receiver is not None)
 
 
 def _ignored_options(app: Any) -> Iterator[str]:

@@ -26,13 +26,13 @@ from celery.exceptions import (
 )
 
 import sqlalchemy_brooq as brooq
+from sqlalchemy_brooq.celery_support import OPAQUE_KEY, ExitIfForked, RunningJob, ThreadFuture
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.messages import REVOKED, STARTED, Message
 from sqlalchemy_brooq.contrib.celery.process import call_in_new_thread
 from sqlalchemy_brooq.contrib.celery.routing import has_rate_limit, limited_topic, queue_topic
 from sqlalchemy_brooq.contrib.celery.sending import Call, Destination, Fence, Sender
 from sqlalchemy_brooq.contrib.celery.timeouts import HardLimitReached, Stopwatch, call_within_limits
-from sqlalchemy_brooq.extension import OPAQUE_KEY, ExitIfForked, RunningJob, ThreadFuture
 
 _MAX_CRASHES: Final = 3
 """How often the process of a task with ``acks_late`` may die, unless ``max_requeues`` is set."""

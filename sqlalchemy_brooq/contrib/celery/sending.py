@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
 import sqlalchemy_brooq as brooq
-from sqlalchemy_brooq import extension
+from sqlalchemy_brooq import celery_support
 from sqlalchemy_brooq.contrib.celery import internals
 from sqlalchemy_brooq.contrib.celery.messages import Message
 from sqlalchemy_brooq.contrib.celery.routing import Routing, queue_of, queue_topic
@@ -62,14 +62,14 @@ class Fence(NamedTuple):
     an `Interruption` once the job has ended or its lease has run out, and Celery's tracer then stores no result.
     """
 
-    job: extension.RunningJob
+    job: celery_support.RunningJob
     stopwatch: Stopwatch
 
     def check(self) -> None:
         """Return once the database has confirmed that the worker owns the job."""
         self.stopwatch.call_paused(self.job.confirm)
 
-    def enqueue(self, producer: extension.Producer, job: brooq.Job) -> None:
+    def enqueue(self, producer: celery_support.Producer, job: brooq.Job) -> None:
         """Insert *job* and commit."""
         self.stopwatch.call_paused(partial(self.job.enqueue, producer, job))
 
@@ -111,7 +111,7 @@ class Destination:
 class Sender:
     """Sends the messages of one application."""
 
-    def __init__(self, producer: extension.Producer, routing: Routing) -> None:
+    def __init__(self, producer: celery_support.Producer, routing: Routing) -> None:
         self._producer = producer
         self.routing = routing
         self._destination: ContextVar[Destination | None] = ContextVar("brooq_celery_destination", default=None)
@@ -216,14 +216,14 @@ class Sender:
                 self._producer.enqueue(job)
         except (OperationalError, InternalError) as error:  # the second comes from a read-only former primary
             # Callers catch this class for an outage of the broker. The text of the cause would quote the arguments.
-            raise kombu.exceptions.OperationalError(extension.format_error(error)) from None
+            raise kombu.exceptions.OperationalError(celery_support.format_error(error)) from None
 
     def _commit_for_task(self, job: brooq.Job, fence: Fence) -> None:
         """Commit a call that a task makes itself. It waits through an outage, and needs no owned job."""
         try:
             self._producer.enqueue(job)  # not paused, or a task that sends calls in a loop would escape its limits
         except DBAPIError as error:
-            if not extension.is_transient(error):
+            if not celery_support.is_transient(error):
                 raise
             fence.stopwatch.call_paused(partial(fence.job.enqueue_within_lease, self._producer, job))
 

@@ -16,7 +16,7 @@ from celery.exceptions import SoftTimeLimitExceeded
 from sqlalchemy import Pool, event
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from sqlalchemy_brooq.extension import InterruptibleThread, SocketHandle
+from sqlalchemy_brooq.celery_support import InterruptibleThread, SocketHandle
 
 _T = TypeVar("_T")
 

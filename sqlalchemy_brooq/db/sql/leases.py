@@ -197,7 +197,7 @@ def _reap_values(poisoned: ColumnElement[bool], delay: ColumnElement[float]) -> 
     """Return the values to write for an expired lease: a requeue, or a failure if *poisoned*."""
     # Plain SQL may have set requeues to the maximum integer; an overflow would fail the whole chunk.
     error = func.concat("lease expired ", cast(JOB.c.requeues, BigInteger) + 1, " times")
-    due = func.greatest(func.now() + delay * SECOND, JOB.c.available_at)  # an extension may have stored a later time
+    due = func.greatest(func.now() + delay * SECOND, JOB.c.available_at)  # an integration may have stored a later time
     return {
         "state": case((poisoned, entering(Event.DEAD)), else_=entering(Event.REQUEUED)),
         "requeues": case((poisoned, JOB.c.requeues), else_=func.least(JOB.c.requeues, MAX_INTEGER - 1) + 1),

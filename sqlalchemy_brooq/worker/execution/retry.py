@@ -27,7 +27,7 @@ _MAX_DOUBLINGS: Final = 62
 
 
 class ExactOutcome(errors.Signal):
-    """Ends an attempt with *outcome*, whatever the handler's options say. Only `extension.RunningJob` raises it."""
+    """Ends an attempt with *outcome*, whatever the handler's options say. Only `celery_support` raises it."""
 
     def __init__(self, outcome: Outcome) -> None:
         super().__init__(f"the job is {outcome.state}")

@@ -1,4 +1,4 @@
-"""What the supervisor must know about the running tasks of an extension, such as Celery's.
+"""What the supervisor must know about the running tasks of an integration, such as Celery's.
 
 It has to be told in advance, because a process can send nothing while a task holds the GIL.
 """

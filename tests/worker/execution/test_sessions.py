@@ -34,8 +34,8 @@ from sqlalchemy.orm import (
 
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import testing
+from sqlalchemy_brooq.celery_support import handler_thread
 from sqlalchemy_brooq.contrib.flask import init_app
-from sqlalchemy_brooq.extension import handler_thread
 from sqlalchemy_brooq.util.compat import await_
 from tests.support.logs import logged_events
 from tests.support.processes import ROOT

@@ -1,7 +1,7 @@
-"""The interface for a package that runs the tasks of another library as jobs. It is not public yet.
+"""The private interface on which the Celery integration, `contrib.celery`, is built. It does not import Celery.
 
-Such a package needs more than a handler gets, because the other library has its own rules for retries, time limits and
-crashes. It imports only this module and the public names.
+The integration needs more than a handler gets, because Celery has its own rules for retries, time limits and crashes.
+It imports only this module and the public names.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from sqlalchemy_brooq.producer.api import enqueue_and_commit
 from sqlalchemy_brooq.producer.orm.session import get_state
 from sqlalchemy_brooq.producer.shards import check_own_shard
 from sqlalchemy_brooq.queue import Queue, queue_state
-from sqlalchemy_brooq.runtime.handlers import Extension
+from sqlalchemy_brooq.runtime.handlers import Integration
 from sqlalchemy_brooq.runtime.lifecycle import running_queue
 from sqlalchemy_brooq.schedules import Schedule
 from sqlalchemy_brooq.states import HOOK_FOR, OPAQUE_KEY, Event, JobState
@@ -89,7 +89,7 @@ def register(
     topics: Mapping[str, Topic],
     schedules: Sequence[Schedule],
 ) -> None:
-    """Register one *handler* for all *topics*, replacing what the extension *name* has registered before.
+    """Register one *handler* for all *topics*, replacing what the integration *name* has registered before.
 
     The handler has no time limit. A call that would change nothing is allowed even after the queue has started.
 
@@ -97,12 +97,12 @@ def register(
         RegistrationError: A topic or a schedule's name is in use, or the queue was started.
     """
     state = queue_state(queue)
-    extension = Extension(lifespan, topics, frozenset(schedule.name for schedule in schedules))
-    if state.registry.extensions.get(name) == extension:
+    integration = Integration(lifespan, topics, frozenset(schedule.name for schedule in schedules))
+    if state.registry.integrations.get(name) == integration:
         return
     with state.registering(f"the tasks of {name}") as current:
         for registry in (current.copy(), current):  # first a copy, so that an error changes nothing
-            registry.replace_extension(name, extension)
+            registry.replace_integration(name, integration)
             for topic, (pool, limit) in topics.items():
                 options = HandlerOptions(pool=pool, limit=limit, attempt_timeout="never")
                 registry.add(topic, handler, options, queue.config)
@@ -188,7 +188,7 @@ class Producer:
 
 
 class RunningJob:
-    """Lets an extension's handler update the row of its running job, and choose the exact outcome of the attempt."""
+    """Lets an integration's handler update the row of its running job, and choose the exact outcome of the attempt."""
 
     def __init__(self, claim: Claim) -> None:
         state = claim_state(claim)
