@@ -1,7 +1,7 @@
 """The alembic environment for developing this library: ``alembic upgrade head``, ``check`` and ``revision``.
 
-It connects to ``DATABASE_URL``; ``--sql`` needs no database. Only the job table is compared, so the database may hold
-other tables. Like an application's environment, it uses alembic's default version table.
+It connects to ``DATABASE_URL``; ``--sql`` needs no database. Only this library's tables are compared, so the database
+may hold other tables. Like an application's environment, it uses alembic's default version table.
 """
 
 from __future__ import annotations

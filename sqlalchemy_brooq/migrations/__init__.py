@@ -1,7 +1,8 @@
 """The revisions of the ``job`` table, and the functions that run them.
 
 - An application that uses alembic calls `upgrade` and `downgrade` from a revision that ``brooq-worker init`` writes, or
-  lists ``sqlalchemy_brooq:migrations/versions`` in ``version_locations``.
+  lists all of these in ``version_locations``: ``sqlalchemy_brooq:migrations/versions``,
+  ``sqlalchemy_brooq:migrations/versions/0003`` and ``sqlalchemy_brooq:migrations/versions/0004``.
 - `migrate`, which ``brooq-worker migrate`` calls, uses this package's own alembic environment and version table.
   `stamp` lets it take over an existing table, and `migration_sql` returns its SQL.
 

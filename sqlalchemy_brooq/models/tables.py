@@ -83,7 +83,7 @@ class StepKind(StrEnum):
     FAILURE = "failure"
     """The final failure of a step: an object with the ``error``, and whether the task has ``handled`` it.
 
-    Since 0.6.0, it also has the ``job_id`` and the ``attempt`` in which the step failed.
+    The ``job_id`` and the ``attempt`` in which the step failed are optional keys.
     """
     RETRIED = "retried"
     """A handled failure whose step ``retry_steps`` repeats. If the step fails again, that failure is handled too."""

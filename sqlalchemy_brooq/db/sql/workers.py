@@ -6,7 +6,7 @@ listed as soon as it is overdue. The entries have ``"spare": true`` while the wo
 
 The column ``limits`` has the limits of each topic. While a worker has a `Fault`, it also has the key `FAULTS`, with the
 topics that each fault keeps the worker from claiming: ``{"(faults)": {"eventloop": ["fetch"]}}``. No topic can have
-that name, so 0.5.0 ignores it.
+that name.
 """
 
 from __future__ import annotations
