@@ -120,7 +120,7 @@ class PydanticAdapter:
         validate = partial(self._validate, partial(adapter.validate_python, strict=False), [value])
         expected = validate()
         change = find_change(expected, loaded, json_forms)
-        # A default may differ each time.
+        # A default that differs in each validation, such as a generated ID, is no change. A dropped field always is.
         if change and (change.is_dropped or not find_change(expected, validate(), json_forms)):
             raise changed_error(f"argument {self._root!r}", change)
         return expected

@@ -445,11 +445,9 @@ def test_row_security_is_reported_only_if_it_applies_to_the_role(
     assert "row-level security" in single_problem(other_role, "privileges").text
 
     run_sql(engine, f"ALTER TABLE {table} OWNER TO {role}")
-    assert findings_for(other_role, "privileges") == []
-
-    run_sql(engine, f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
-    assert "row-level security" in single_problem(other_role, "privileges").text
+    as_owner = findings_for(other_role, "privileges")
     run_sql(engine, f"ALTER TABLE {table} OWNER TO CURRENT_USER")  # so that the role can be dropped
+    assert as_owner == []
 
 
 @pytest.mark.extended

@@ -120,6 +120,15 @@ def test_flask_loads_the_whole_file(engine: Engine, tmp_path: Path) -> None:
     assert ADVICE not in result.err
 
 
+def test_application_may_change_the_directory_at_import(tmp_path: Path) -> None:
+    write_app(tmp_path, f"{UNBOUND}\nimport os\nos.chdir('/')")
+    (tmp_path / ".env").write_text("QUEUE_WORKERS=3\n")
+
+    rows = json.loads(invoke("config", "shop:queue", "--json", cwd=tmp_path).out)
+
+    assert [row["value"] for row in rows if row["variable"] == "QUEUE_WORKERS"] == [3]
+
+
 def test_database_is_taken_only_if_a_queue_has_no_engine(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / ".env").write_text("QUEUE_WORKERS=3\nDATABASE_URL_FILE=url\nPGHOST=db\nPGOPTIONS=-x\n")
     os.environ["PGOPTIONS"] = ""  # libpq's variables may be empty on purpose
@@ -135,7 +144,7 @@ def test_database_is_taken_only_if_a_queue_has_no_engine(tmp_path: Path, caplog:
     ("source", "file", "has_advice"),
     [
         ("import os; os.environ['MAIL_PORT']", "src/.env", True),
-        ("import os; int(os.getenv('MAIL_PORT'))", ".env", True),
+        ("import os; assert os.getenv('MAIL_PORT')", ".env", True),
         ("import os; os.environ['MAIL_PORT']", ".env.example", False),
         ("import a_missing_package", "src/.env", False),
     ],
