@@ -68,7 +68,11 @@ class PooledServer:
         home = self.server.directory / "pooler"
         home.mkdir(exist_ok=True)
         values = {"directory": self.server.directory, "port": self.port, "sessions": self.sessions, "home": home}
-        (home / "ini").write_text(_SETTINGS.format(user=user, **values))
+        settings = _SETTINGS.format(user=user, **values)
+        if _read_version(EXECUTABLE) >= (1, 21):
+            # Otherwise PgBouncer may rename prepared statements, and the log would not show which driver made them.
+            settings += "max_prepared_statements = 0\n"
+        (home / "ini").write_text(settings)
         (log := home / "pgbouncer.log").write_text("")
         chown_to_server_user(home)
         pooler = subprocess.Popen([EXECUTABLE, str(home / "ini")], cwd=home, stderr=subprocess.DEVNULL, **server_user())
@@ -105,6 +109,12 @@ class PooledServer:
             (matched["protocol"], _with_values(matched["text"], matched["values"]))
             for matched in _LOGGED_STATEMENT.finditer(log)
         ]
+
+
+def _read_version(executable: str) -> tuple[int, int]:
+    output = subprocess.check_output([executable, "--version"], text=True)
+    major, minor = re.findall(r"\d+", output)[:2]
+    return int(major), int(minor)
 
 
 def _with_values(statement: str, values: str | None) -> str:
