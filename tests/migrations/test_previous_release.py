@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import shutil
 import signal
 import subprocess
 import sys
@@ -130,14 +131,18 @@ for topic in "abc":
 
 
 def extract_release(version: str, directory: Path) -> None:
-    archive = directory / "package.zip"
-    command = ["git", "archive", "--output", str(archive), RELEASES[version], "sqlalchemy_brooq"]
-    git = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    """Extract the package of *version* into *directory*, or skip the test if its commit is missing."""
+    if shutil.which("git") is None:
+        pytest.skip(f"cannot find version {version} in the Git history: git is not installed")
+    commit = RELEASES[version]
+    git = subprocess.run(["git", "cat-file", "-t", commit], cwd=ROOT, capture_output=True, text=True, check=False)
     if git.returncode:
-        pytest.fail(
+        pytest.skip(
             f"cannot find version {version} in the Git history ({git.stderr.strip()}): use a full clone"
             " (git fetch --unshallow), or correct RELEASES if the history was rewritten"
         )
+    archive = directory / "package.zip"
+    subprocess.run(["git", "archive", "--output", archive, commit, "sqlalchemy_brooq"], cwd=ROOT, check=True)
     with ZipFile(archive) as files:
         files.extractall(directory)
 
