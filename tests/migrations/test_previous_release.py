@@ -35,6 +35,7 @@ RELEASES: Final = {
     "0.5.0": "ccd19cc2332a3312ad28cb8d9ea113a48e09d039",
     "0.6.0": "d3274eed187c309666a1018e6bdde29ca048fb86",
     "0.6.1": "920d5ec31539a9149fef2d696118cf22baba5b95",
+    "0.7.0": "349aad0c6e3777ae0201a71311a0c6f6dc5b585d",
 }
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
@@ -243,7 +244,7 @@ def test_no_job_is_lost_in_an_upgrade(deployment: Deployment, empty_engine: Engi
     deployment.check_each_job_ran_once(new)
 
 
-@pytest.mark.parametrize("deployment", ["0.5.0", "0.6.0", "0.6.1"], indirect=True)
+@pytest.mark.parametrize("deployment", ["0.5.0", "0.6.1", "0.7.0"], indirect=True)
 def test_previous_version_runs_beside_this_one_without_a_migration(
     deployment: Deployment, empty_engine: Engine
 ) -> None:
