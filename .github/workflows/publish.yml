@@ -16,6 +16,18 @@ jobs:
         with:
           fetch-depth: 0 # the upgrade tests take earlier releases from the history
           persist-credentials: false
+      - name: Check the description, which cannot be edited on PyPI
+        run: |
+          status=0
+          if ! grep '^Repository = "https://' pyproject.toml | grep -qv OWNER/NAME; then
+            echo "::error::Set Repository = \"https://github.com/$GITHUB_REPOSITORY\" under [project.urls] in pyproject.toml."
+            status=1
+          fi
+          if grep -qizE 'not\s+on\s+PyPI' README.md; then
+            echo '::error::README.md still says "not on PyPI". Replace the instructions to install from a clone.'
+            status=1
+          fi
+          exit "$status"
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
