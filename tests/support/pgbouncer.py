@@ -82,6 +82,9 @@ class PooledServer:
 
     def make_read_only(self) -> None:
         """Until the next `start`, use read-only server connections. The clients stay connected, and are not told."""
+        assert EXECUTABLE is not None
+        if _read_version(EXECUTABLE) >= (1, 26):
+            pytest.skip("PgBouncer 1.26 and newer restore default_transaction_read_only for connected clients")
         ini, option = self.server.directory / "pooler/ini", "connect_query='SET default_transaction_read_only = on'"
         ini.write_text(ini.read_text().replace("* = ", f"* = {option} "))
         with psycopg.connect(conninfo(self.url.set(database="pgbouncer")), autocommit=True) as console:
