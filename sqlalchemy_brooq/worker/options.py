@@ -75,7 +75,7 @@ class RunOptions:
     retirement: Retirement | None = None
     """Retires the process. ``None`` if the process belongs to the application, and so must not end."""
     task_status: TaskStatus | None = None
-    """Tells the supervisor, if there is one, about the tasks of extensions."""
+    """Tells the supervisor, if there is one, about the tasks of integrations."""
     on_drained: Callable[[], None] = lambda: None
     """Called when the worker owns no jobs and takes no more, and then repeatedly until the worker is stopped."""
     exit_timer: ExitTimer | None = None

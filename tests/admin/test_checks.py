@@ -446,8 +446,11 @@ def test_row_security_is_reported_only_if_it_applies_to_the_role(
 
     run_sql(engine, f"ALTER TABLE {table} OWNER TO {role}")
     as_owner = findings_for(other_role, "privileges")
+    run_sql(engine, f"ALTER TABLE {table} FORCE ROW LEVEL SECURITY")
+    when_forced = findings_for(other_role, "privileges")
     run_sql(engine, f"ALTER TABLE {table} OWNER TO CURRENT_USER")  # so that the role can be dropped
     assert as_owner == []
+    assert "row-level security" in when_forced[0].text
 
 
 @pytest.mark.extended
