@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final
+from uuid import uuid4
 
 import pytest
 from sqlalchemy import Engine, NullPool, create_engine, event, text
@@ -12,6 +13,7 @@ from sqlalchemy import Engine, NullPool, create_engine, event, text
 import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job
 from sqlalchemy_brooq.db.sql import dependencies as sql
+from sqlalchemy_brooq.db.sql.common import configure_transaction
 from sqlalchemy_brooq.worker.services.maintenance import Retention
 from tests.support.graphs import open_resolver
 from tests.support.plans import PLAN_CACHE_MODES, explain
@@ -86,3 +88,16 @@ def test_work_is_linear(engine: Engine, statistics: str, shape: str) -> None:
     with assert_linear(engine):
         Retention(transactions_on(engine), fast_config(), lambda *_: None).run_once()
     assert count_rows(engine, "job") == count_rows(engine, "brooq_dependency") == 0
+
+
+def test_deleting_edges_is_linear_in_the_chunk(engine: Engine) -> None:
+    edges = [(uuid4(), uuid4(), True, 0) for _ in range(5 * SIZE)]
+    chunk = edges[:500]
+    with engine.begin() as connection:
+        connection.execute(sql.merge_edges(), sql.edge_parameters(edges))
+
+    for mode in PLAN_CACHE_MODES:
+        with engine.begin() as connection:
+            connection.execute(configure_transaction())
+            plan = explain(connection, sql.delete_edges(), sql.edge_parameters(chunk), mode)
+            assert plan.processed_rows < 10 * len(chunk)

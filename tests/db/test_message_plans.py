@@ -63,3 +63,14 @@ def test_statements_read_few_pages(engine: Engine, analyzed: bool, backlog: bool
         for mode in PLAN_CACHE_MODES:
             indexes = {node.get("Index Name") for node in explain(connection, probe(), {}, mode).nodes}
             assert "brooq_message_unresolved" in indexes
+
+
+def test_resolving_is_linear_in_the_chunk(engine: Engine) -> None:
+    ids = insert_jobs(engine, "pending", count=SIZE)[:500]
+    run_sql(engine, "INSERT INTO brooq_message (job_id, name) SELECT id, 'm' FROM job")
+    given = {"message_job_id": ids, "message_name": ["m"] * len(ids)}
+
+    for mode in PLAN_CACHE_MODES:
+        with engine.begin() as connection:
+            connection.execute(configure_transaction())
+            assert explain(connection, sql.mark_resolved(), given, mode).processed_rows < 10 * len(ids)

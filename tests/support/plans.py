@@ -27,6 +27,12 @@ class Plan:
         """The scans of the job table: the index's name, or ``Seq Scan``."""
         return _scans(self.nodes)
 
+    @property
+    def processed_rows(self) -> float:
+        """The rows that all nodes have returned or filtered out, in all their loops."""
+        counters = ("Actual Rows", "Rows Removed by Filter", "Rows Removed by Join Filter")
+        return float(sum(node.get(counter, 0) * node["Actual Loops"] for node in self.nodes for counter in counters))
+
 
 def job_scans(plan: dict[str, Any]) -> set[str]:
     """Return the scans of the job table in a JSON plan: index names, or ``Seq Scan``."""
