@@ -78,6 +78,19 @@ def test_import_error_shows_location(tmp_path: Path, source: str, error: str) ->
     assert result.error.replace(f"{tmp_path}/", "").startswith(f"cannot load shop:queue: {error}")
 
 
+@pytest.mark.parametrize("directory", ["project", pytest.param("site-packages/project", marks=pytest.mark.extended)])
+def test_error_in_library_shows_line_of_application(tmp_path: Path, directory: str) -> None:
+    project = tmp_path / directory
+    library = project / ".venv/lib/python3/site-packages/library.py"
+    library.parent.mkdir(parents=True)
+    library.write_text("raise ValueError('bad setting')")
+    write_app(project, f"import runpy\nrunpy.run_path({str(library)!r})")
+
+    result = invoke("run", "shop:queue", cwd=project)
+
+    assert f"ValueError: bad setting ({project}/shop.py, line 2)" in result.error
+
+
 @pytest.mark.parametrize(
     "statements",
     [
