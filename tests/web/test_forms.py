@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from html import unescape
+
 import pytest
 from flask.testing import FlaskClient
 from hypothesis import given
@@ -46,22 +48,29 @@ def test_form_keeps_only_filled_fields() -> None:
     assert form.replayable_states == {"done", "dead"}
 
 
+def test_invalid_filter_is_named_with_its_choices(client: FlaskClient) -> None:
+    assert "The filter 'state' should be 'pending', " in unescape(client.get("/jobs?state=gone").text)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("query", "message"),
     [
-        ("state=gone", "state.0: Input should be"),
-        ("since=yesterday", "Input should be a timestamp"),
+        ("since=yesterday", "The filter 'since' should be a timestamp"),
+        ("clock=ended&within=soon", "The filter 'within' should be"),
+        ("clock=created&until=soon", "The filter 'until' should be a timestamp"),
+        ("clock=wall&within=1h", "The filter 'clock' should be 'changed', "),
+        ("hide_replayed=maybe", "The filter 'hide_replayed' should be true or false"),
         ("path=a", "both a payload path and a payload value"),
         ("after=nonsense", "Invalid cursor"),
         ("state=pending&clock=ended&within=1h", "finished"),
         ("within=1h&since=2026-01-01T00:00", "not both"),
-        ("since=0001-01-01T00:00%2B14:00", "Input should be a timestamp"),
+        ("since=0001-01-01T00:00%2B14:00", "The filter 'since' should be a timestamp"),
     ],
 )
 def test_invalid_search_redisplays_form_with_error(client: FlaskClient, query: str, message: str) -> None:
     response = client.get(f"/jobs?{query}")
 
     assert response.status_code == 422
-    assert message in response.text
+    assert message in unescape(response.text)
     assert 'id="filter-submit"' in response.text
