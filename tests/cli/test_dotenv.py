@@ -79,8 +79,9 @@ def test_job_gets_the_settings_of_the_application(engine: Engine, two_files: Pat
     assert "sandbox" not in result.err
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("command", ["check", "config", "web"])
+@pytest.mark.parametrize(
+    "command", ["check", *(pytest.param(name, marks=pytest.mark.extended) for name in ("config", "web"))]
+)
 def test_other_commands_import_the_application_first(two_files: Path, command: str) -> None:
     write_app(two_files, f"{TWO_FILES}\nraise SystemExit('QUEUE_WORKERS' in os.environ)")
 

@@ -80,13 +80,11 @@ class PooledServer:
         self.running.callback(pooler.send_signal, signal.SIGQUIT)
         eventually(lambda: "process up" in log.read_text(), message="the pooler didn't start")
 
-    def make_read_only(self) -> None:
-        """Until the next `start`, use read-only server connections. The clients stay connected, and are not told."""
-        assert EXECUTABLE is not None
-        if _read_version(EXECUTABLE) >= (1, 26):
-            pytest.skip("PgBouncer 1.26 and newer restore default_transaction_read_only for connected clients")
-        ini, option = self.server.directory / "pooler/ini", "connect_query='SET default_transaction_read_only = on'"
-        ini.write_text(ini.read_text().replace("* = ", f"* = {option} "))
+    def switch_to_standby(self) -> None:
+        """Until the next `stop`, point the pooler at a new standby of the server. The clients stay connected."""
+        standby = self.running.enter_context(LocalPostgres(durable=False, standby_of=self.server))
+        ini = self.server.directory / "pooler/ini"
+        ini.write_text(ini.read_text().replace(f"host={self.server.directory}", f"host={standby.directory}"))
         with psycopg.connect(conninfo(self.url.set(database="pgbouncer")), autocommit=True) as console:
             for command in ("RELOAD", "RECONNECT", "WAIT_CLOSE"):
                 console.execute(command)

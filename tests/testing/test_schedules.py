@@ -14,9 +14,8 @@ import sqlalchemy_brooq as brooq
 from sqlalchemy_brooq import Job, Schedule, testing
 from tests.support.schedules import fired
 
-pytestmark = pytest.mark.extended
 
-
+@pytest.mark.extended
 def test_default_catch_up_drops_no_skipped_tick(engine: Engine, session: Session) -> None:
     session.add_all(Schedule(day, "t", cron=f"0 8 * * {day}") for day in ("mon", "thu"))
     session.add(Schedule("daily", "t", every="1d", missed="all"))
@@ -27,6 +26,7 @@ def test_default_catch_up_drops_no_skipped_tick(engine: Engine, session: Session
     assert [len(fired(engine, name)) for name in ("mon", "thu", "daily")] == [1, 1, 7]
 
 
+@pytest.mark.extended
 def test_daily_restarts_do_not_suppress_a_weekly_job(database_url: URL) -> None:
     engine = create_engine(database_url.set(drivername="postgresql+psycopg2"), poolclass=NullPool)
     claims: list[brooq.Claim] = []
@@ -57,6 +57,7 @@ def test_overlap_skip_waits_for_retries_too(engine: Engine, session: Session) ->
     assert seen == [seen[0], seen[0], seen[0] + timedelta(hours=3)]
 
 
+@pytest.mark.extended
 def test_ticks_use_the_defaults_of_their_task(
     engine: Engine, session: Session, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,6 +77,7 @@ def test_ticks_use_the_defaults_of_their_task(
     assert job.expires_at == job.available_at + timedelta(minutes=55)
 
 
+@pytest.mark.extended
 def test_async_session(async_engine_url: URL) -> None:
     engine = create_async_engine(async_engine_url, poolclass=NullPool)
     queue, seen, start = brooq.Queue(engine), {}, datetime.now(UTC)

@@ -279,7 +279,7 @@ def test_backlog_of_a_fifo_limit(
 
 
 def test_read_only_server_is_retried(make_queue: MakeQueue, engine: Engine, make_engine: Callable[..., Any]) -> None:
-    """A pooler does not report that its server is read-only, so the worker must not blame the task."""
+    """Not every pooler reports that its server is read-only, so the worker must not blame the task."""
     queue = make_queue(make_engine())
 
     @queue.handler("t", transactional=True, max_attempts=2)
@@ -383,7 +383,7 @@ def test_direct_worker_engine_claims_nothing_while_pooler_fails(
         else:
             worker.announcement()
             eventually(lambda: http_get(health)[0] == 200)
-            {"down": pooled.stop, "read-only": pooled.make_read_only}[fault]()
+            {"down": pooled.stop, "read-only": pooled.switch_to_standby}[fault]()
         add_jobs(engine, *(brooq.Job("write") for _ in range(10)))
         eventually(lambda: http_get(health)[0] == 503 or "dead" in count_by_state(engine))
         assert count_by_state(engine) == {"pending": 10}

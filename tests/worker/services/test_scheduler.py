@@ -19,6 +19,7 @@ from tests.support.commands import brooq_worker, invoke, render_url
 from tests.support.deploys import CAUGHT_UP, SCHEDULED_APP, deploy
 from tests.support.metrics import values
 from tests.support.queues import MakeQueue, count_by_state
+from tests.support.rows import insert_jobs
 from tests.support.schedules import add_schedules, downtime, fired, gaps, run_sql
 from tests.support.waiting import eventually
 
@@ -61,6 +62,16 @@ def test_job_commits_with_the_next_due_time(engine: Engine, scheduler: Scheduler
         scheduler.run_once()
 
     assert fired(engine) == []
+
+
+def test_overlap_skip_waits_for_running_job(engine: Engine, scheduler: Scheduler) -> None:
+    (running,) = insert_jobs(engine, "processing")
+    run_sql(engine, "UPDATE brooq_schedule SET overlap = 'skip', last_job_id = :id", id=running)
+
+    scheduler.run_once()
+
+    assert fired(engine) == []
+    assert run_sql(engine, CAUGHT_UP) == [True]
 
 
 def test_deploys_and_rollbacks(engine: Engine) -> None:
