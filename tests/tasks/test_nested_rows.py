@@ -102,6 +102,18 @@ def test_expired_row_is_rejected_until_it_is_loaded(engine: Engine, session: Ses
         deliver(engine, session, Reminder[Branch], reminder)
     session.refresh(branch)
     assert deliver(engine, session, Reminder[Branch], reminder).row.name == "south"
+    session.expire(branch, ["name"])
+    with pytest.raises(brooq.PayloadError, match=ERROR):
+        deliver(engine, session, Reminder[Branch], reminder)
+
+
+@pytest.mark.extended
+def test_search_for_rows_does_not_call_getattr(engine: Engine, session: Session) -> None:
+    class AttributeDict(dict[str, int]):
+        def __getattr__(self, name: str) -> int:
+            return self[name]
+
+    assert deliver(engine, session, Reminder[int], Reminder[int](row=1, note=AttributeDict(a=1))).note == {"a": 1}
 
 
 def test_row_with_only_json_values_arrives(engine: Engine, session: Session) -> None:
