@@ -145,7 +145,7 @@ class SearchForm(BaseModel):
         """Return the validated fields, or raise `InvalidQuery`."""
         prefix = _CLOCK_PREFIXES.get(self.clock or "changed")
         if prefix is None:
-            raise InvalidQuery("The filter 'clock' should be 'changed', 'created' or 'ended'")
+            raise InvalidQuery("The filter 'clock' should be 'changed', 'created' or 'ended'.")
         if bool(self.path) != bool(self.value):
             raise InvalidQuery("Enter both a payload path and a payload value.")
         if self.age and self.since:
@@ -167,14 +167,14 @@ class SearchForm(BaseModel):
             f"{prefix}since": self.age or _assume_utc(self.since),
             f"{prefix}until": _assume_utc(self.until),
         }
-        return validate(JobSearch, {name: value for name, value in search.items() if value}, self._describe_filter)
-
-    def _describe_filter(self, field: str, message: str) -> str:
-        """Reword the *message* for an invalid *field* of `JobSearch`, naming the filter as the page's URL does."""
-        name = field.partition(".")[0].removeprefix(_CLOCK_PREFIXES.get(self.clock, ""))
-        if name == "since" and self.age:
-            name = "within"
-        return f"The filter '{name}' {message.removeprefix('Input ')}"
+        try:
+            return validate(JobSearch, {name: value for name, value in search.items() if value})
+        except InvalidQuery as error:
+            # Reword the first problem, such as "state.0: Input should be ...", with the filter's name in the URL.
+            field, _, rest = str(error).partition(": Input ")
+            name = "within" if self.age and field.endswith("since") else field.partition(".")[0].removeprefix(prefix)
+            requirement = rest.partition(";")[0].removesuffix(", unable to interpret input")
+            raise InvalidQuery(f"The filter '{name}' {requirement}.") from None
 
 
 class BulkForm(SearchForm):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -31,7 +30,6 @@ _ModelT = TypeVar("_ModelT", bound=BaseModel)
 _MAX_REPORTED_ERRORS: Final = 5
 # Replacements for pydantic messages that quote the input or use Python terms.
 _MESSAGES: Final = {
-    "bool_parsing": "Input should be true or false",
     "extra_forbidden": "Unknown field",
     "model_type": "Input should be an object",
     "uuid_parsing": "Input should be a valid UUID",
@@ -41,12 +39,8 @@ _RATE_SCHEMA: Final = {"type": "string", "pattern": "^[1-9][0-9]{0,8}/([1-9][0-9
 _TIMESTAMP_SCHEMA: Final = {"type": "string", "format": "date-time"}
 
 
-def _describe_field(field: str, message: str) -> str:
-    return f"{field:.80}: {message}" if field else message
-
-
-def validate(model: type[_ModelT], data: object, describe: Callable[[str, str], str] = _describe_field) -> _ModelT:
-    """Validate request *data*. *describe* words each problem, given the dotted path of its field and its message.
+def validate(model: type[_ModelT], data: object) -> _ModelT:
+    """Validate request *data*.
 
     Raises:
         InvalidQuery: The data is invalid. The message names the fields, but not their values, which may be secret.
@@ -58,7 +52,7 @@ def validate(model: type[_ModelT], data: object, describe: Callable[[str, str], 
         for detail in error.errors()[:_MAX_REPORTED_ERRORS]:
             field = ".".join(map(str, detail["loc"]))
             message = _MESSAGES.get(detail["type"], detail["msg"]).removeprefix("Value error, ")
-            messages.append(describe(field, message))
+            messages.append(f"{field:.80}: {message}" if field else message)
         raise InvalidQuery("; ".join(messages)) from None
 
 

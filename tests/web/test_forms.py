@@ -60,7 +60,7 @@ def test_invalid_filter_is_named_with_its_choices(client: FlaskClient) -> None:
         ("clock=ended&within=soon", "The filter 'within' should be"),
         ("clock=created&until=soon", "The filter 'until' should be a timestamp"),
         ("clock=wall&within=1h", "The filter 'clock' should be 'changed', "),
-        ("hide_replayed=maybe", "The filter 'hide_replayed' should be true or false"),
+        ("hide_replayed=maybe&order=any", "The filter 'hide_replayed' should be a valid boolean."),
         ("path=a", "both a payload path and a payload value"),
         ("after=nonsense", "Invalid cursor"),
         ("state=pending&clock=ended&within=1h", "finished"),
