@@ -27,6 +27,10 @@ jobs:
             echo '::error::README.md still says "not on PyPI". Replace the instructions to install from a clone.'
             status=1
           fi
+          if ! grep -m1 'pip install' README.md | grep -qE " ['\"]?sqlalchemy-brooq\[demo]"; then
+            echo "::error::The first command of README.md must install 'sqlalchemy-brooq[demo]': a reader on PyPI has no clone."
+            status=1
+          fi
           exit "$status"
       - uses: actions/setup-python@v6
         with:

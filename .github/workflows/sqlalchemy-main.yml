@@ -18,6 +18,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14"
+          python-version: "3.15"
       - run: python -m pip install tox
       - run: tox run -e sqlalchemy-main
