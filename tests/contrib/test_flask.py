@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import shutil
 import subprocess
 import sys
@@ -319,6 +320,36 @@ def test_command_that_started_the_worker_keeps_its_changes(
         db.session.commit()
 
     assert count_rows(engine, "orders WHERE is_paid") == 2
+
+
+@pytest.mark.extended
+def test_code_outside_an_attempt_has_no_teardown(
+    engine: Engine, make_queue: MakeQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue, ran, torn_down = make_queue(None), set[str](), set[str]()
+    app = create_app(queue, engine.url)
+    app.teardown_appcontext(lambda _: torn_down.update(g))
+
+    def mark_context(name: str, result: Any = None) -> Any:
+        g.setdefault(name)
+        ran.add(name)
+        return result
+
+    class LogHandler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if record.getMessage().startswith("JobFailed"):
+                mark_context("log handler")
+
+    @queue.task(retry_on=lambda _: mark_context("retry_on", True), backoff=lambda *_: mark_context("backoff", "1h"))
+    def fail() -> None:
+        mark_context("task")
+        raise OSError
+
+    monkeypatch.setattr(logging.getLogger("sqlalchemy_brooq"), "handlers", [LogHandler()])
+    add_jobs(engine, fail.job())
+    with app.app_context(), queue:
+        eventually(lambda: ran == {"task", "retry_on", "backoff", "log handler"})
+        assert torn_down == {"task"}
 
 
 @pytest.mark.extended

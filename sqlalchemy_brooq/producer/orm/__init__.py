@@ -28,5 +28,6 @@ before, it is the whole flush. `session.enqueue` returns the id of the row, so i
 insert the job in a running flush.
 
 The listeners are registered on the `sqlalchemy.orm.Session` class, so they work in every session without setup. A
-session without jobs pays one ``isinstance()`` per added or changed object, and one dictionary lookup per event.
+session without jobs pays for them too: an ``isinstance()`` per added or changed object, and a few lookups per event.
+With the listeners in ``worker/execution/``, a transaction that writes one row makes about a fifth more function calls.
 """

@@ -40,7 +40,7 @@ def explain_changed_settings(claim: Claim, connection: Connection) -> Iterator[N
     Every attempt would fail in the same way. Resetting the settings instead would cost each job a round trip, and
     deferred triggers would no longer run with the handler's role.
 
-    A read-only transaction is the handler's doing only if the server is not read-only. A pooler does not report that,
+    A read-only transaction is the handler's doing only if the server is not read-only. A pooler may not report that,
     so behind one this error propagates, and the job is retried.
     """
     is_direct = is_known_as_direct(connection)
