@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-__version__ = "0.8.0"
+__version__ = "0.8.1"
 
 
 def install_command(extra: str) -> str:
-    """Return the command that installs the requirements of *extra*, because this library is not on PyPI."""
+    """Return the command that installs the requirements of *extra*, which also works for a clone."""
     from importlib.metadata import requires  # slow to import
 
     requirements = [each.partition(";") for each in requires("sqlalchemy-brooq") or ()]

@@ -36,6 +36,7 @@ RELEASES: Final = {
     "0.6.0": "d3274eed187c309666a1018e6bdde29ca048fb86",
     "0.6.1": "920d5ec31539a9149fef2d696118cf22baba5b95",
     "0.7.0": "349aad0c6e3777ae0201a71311a0c6f6dc5b585d",
+    "0.8.0": "7641c1edfa68a0fb743a83d95e528fb9ea1c020c",
 }
 TOPICS: Final = ("parent", "child", "ordered", "stepped", "follow")
 APPLICATION: Final = """
@@ -244,7 +245,7 @@ def test_no_job_is_lost_in_an_upgrade(deployment: Deployment, empty_engine: Engi
     deployment.check_each_job_ran_once(new)
 
 
-@pytest.mark.parametrize("deployment", ["0.5.0", "0.6.1", "0.7.0"], indirect=True)
+@pytest.mark.parametrize("deployment", ["0.5.0", "0.6.1", "0.7.0", "0.8.0"], indirect=True)
 def test_previous_version_runs_beside_this_one_without_a_migration(
     deployment: Deployment, empty_engine: Engine
 ) -> None:
