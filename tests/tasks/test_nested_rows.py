@@ -43,6 +43,11 @@ class Branch(Base, table=True):
     name: str = Field(primary_key=True)
 
 
+class Member(Base, table=True):
+    id: int = Field(primary_key=True)
+    nickname: str | None
+
+
 class Reminder(BaseModel, Generic[T]):
     row: T
     note: Any = None
@@ -105,6 +110,15 @@ def test_expired_row_is_rejected_until_it_is_loaded(engine: Engine, session: Ses
     session.expire(branch, ["name"])
     with pytest.raises(brooq.PayloadError, match=ERROR):
         deliver(engine, session, Reminder[Branch], reminder)
+
+
+@pytest.mark.extended
+def test_flushed_row_with_a_field_that_was_never_set_arrives(engine: Engine, session: Session) -> None:
+    Base.metadata.create_all(engine)
+    session.add(member := Member())  # type: ignore[call-arg]
+    session.flush()
+
+    assert deliver(engine, session, Reminder[Member], Reminder[Member](row=member)).row.model_dump() == {"id": 1}
 
 
 @pytest.mark.extended
