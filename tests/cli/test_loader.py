@@ -84,7 +84,7 @@ def test_error_in_library_shows_line_of_application(tmp_path: Path, directory: s
     library = project / ".venv/lib/python3/site-packages/library.py"
     library.parent.mkdir(parents=True)
     library.write_text("raise ValueError('bad setting')")
-    write_app(project, f"import runpy\nrunpy.run_path({str(library)!r})")
+    write_app(project, f"import sys; sys.path.append({str(library.parent)!r})\nimport library")
 
     result = invoke("run", "shop:queue", cwd=project)
 

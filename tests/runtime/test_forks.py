@@ -96,7 +96,7 @@ def test_child_does_not_use_pooled_connection_of_parent(make_queue: MakeQueue, e
 
 
 FORK_SCRIPT = """
-import os, sys
+import os, sys, warnings
 import sqlalchemy as sa, sqlalchemy_brooq as brooq
 from sqlalchemy_brooq.telemetry.metrics import SampleKind
 from tests.support.waiting import eventually
@@ -118,6 +118,7 @@ with queue:
     eventually(lambda: queue.metrics.samples.get(SampleKind.SCHEDULE_DELAYS))
     eventually(lambda: not queue._state.worker._connections.get("maintenance")._connection and len(sessions()) == 5)
     before = sessions()
+    warnings.filterwarnings("ignore", ".*multi-threaded, use of fork")  # Python 3.15 would raise it as an error
     if not (pid := os.fork()):
         assert queue.health() is None
         assert queue.stop() is None
