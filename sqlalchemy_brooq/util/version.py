@@ -6,7 +6,7 @@ __version__ = "0.8.1"
 
 
 def install_command(extra: str) -> str:
-    """Return the command that installs the requirements of *extra*, which also works for a clone."""
+    """Return the command that installs the requirements of *extra*, without looking for this library on PyPI."""
     from importlib.metadata import requires  # slow to import
 
     requirements = [each.partition(";") for each in requires("sqlalchemy-brooq") or ()]
