@@ -107,9 +107,13 @@ def test_expired_row_is_rejected_until_it_is_loaded(engine: Engine, session: Ses
         deliver(engine, session, Reminder[Branch], reminder)
     session.refresh(branch)
     assert deliver(engine, session, Reminder[Branch], reminder).row.name == "south"
+
+    session.refresh(branch)
+    snapshot = branch.model_copy()  # shares the ORM's state, but keeps its values
     session.expire(branch, ["name"])
     with pytest.raises(brooq.PayloadError, match=ERROR):
         deliver(engine, session, Reminder[Branch], reminder)
+    assert deliver(engine, session, Reminder[Branch], Reminder[Branch](row=snapshot)).row.name == "south"
 
 
 @pytest.mark.extended
